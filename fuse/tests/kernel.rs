@@ -1,7 +1,7 @@
 //! The file system over a disk in memory, as the kernel and programs see it. Needs root and /dev/fuse; passes without them.
 
 use fs::{FileSystem, FormatParams, Time};
-use fuse::{MountHandle, MountOptions, ServeOptions, Server, Unmount, mount, replace, unmount};
+use fuse::{Ledger, MountHandle, MountOptions, ServeOptions, Server, Unmount, mount, replace, unmount};
 use sld::testing::MemoryDisk;
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -13,6 +13,8 @@ use tokio::runtime::Runtime;
 
 struct Mounted {
     handles: Vec<MountHandle>,
+    /// That of the first mount.
+    ledger: Arc<Ledger>,
     directory: tempfile::TempDir,
     runtime: Runtime,
 }
@@ -27,6 +29,7 @@ impl Mounted {
         }
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let directory = tempfile::tempdir().unwrap();
+        let ledger = Arc::new(Ledger::create().unwrap());
         let handles = runtime.block_on(async {
             let disk = MemoryDisk::new(&[50_000]);
             let params = FormatParams {
@@ -47,13 +50,15 @@ impl Mounted {
                 let path = directory.path().join(number.to_string());
                 std::fs::create_dir(&path).unwrap();
                 let fuse = mount("test", &path, &MountOptions::default()).unwrap();
-                let handle = server.serve(fuse, ServeOptions { directory: Some(path), ..ServeOptions::default() }).unwrap();
+                let ledger = if number == 0 { ledger.clone() } else { Arc::default() };
+                let handle =
+                    server.serve(fuse, ServeOptions { directory: Some(path), ledger, ..ServeOptions::default() }).unwrap();
                 handle.ready().await.unwrap();
                 handles.push(handle);
             }
             handles
         });
-        Some(Mounted { handles, directory, runtime })
+        Some(Mounted { handles, ledger, directory, runtime })
     }
 
     fn path(&self, number: usize) -> PathBuf {
@@ -182,4 +187,53 @@ fn dead_mounts_are_replaced_and_never_uncovered() {
         (0..left).for_each(|_| unmount(&path, Unmount::Abort).expect("it can be unmounted"));
         assert!(path.join("below").exists());
     }
+}
+
+/// Makes a random change among few names. Returns the paths of which any one `fsync` makes it durable, or none if it has failed.
+fn change_at_random(root: &Path, random: &mut impl FnMut(u64) -> u64) -> Vec<PathBuf> {
+    let [(dir, path), (to_dir, to)] = [(); 2].map(|()| {
+        let dir = root.join(["", "a", "b", "a/b"][random(4) as usize]);
+        (dir.clone(), dir.join(["a", "b", "x", "y", "z"][random(5) as usize]))
+    });
+    let (size, open) = (random(300_000), || OpenOptions::new().read(true).write(true).open(&path));
+    // A rename between two names of one file changes nothing.
+    let is_same = || path.metadata().is_ok_and(|one| to.metadata().is_ok_and(|two| one.ino() == two.ino()));
+    let (result, synced) = match random(11) {
+        0 => (File::create_new(&path).map(drop), vec![dir, path]),
+        1 => (File::create_new(&path).and_then(|mut file| file.write_all(b"mail")), vec![path]),
+        2 => (std::fs::create_dir(&path), vec![dir, path]),
+        3 => (open().and_then(|file| file.write_all_at(&[1; 9000], size)), vec![path]),
+        4 => (open().and_then(|file| file.set_len(size)), vec![path]),
+        5 => (std::fs::set_permissions(&path, PermissionsExt::from_mode(0o700 | size as u32 & 0o77)), vec![path]),
+        6 => (std::fs::hard_link(&path, &to), vec![to_dir, to]),
+        7 => (std::fs::remove_file(&path), vec![dir]),
+        8 => (std::fs::remove_dir(&path), vec![dir]),
+        _ if is_same() => return Vec::new(),
+        _ => (std::fs::rename(&path, &to), vec![dir, to_dir, to]),
+    };
+    result.map_or(Vec::new(), |()| synced)
+}
+
+/// The ledger is all that a crash leaves, and this disk confirms only what a program has flushed.
+///
+/// semantics.md: "After any calls with their `fsync`s, a crash reports no loss and refuses no call."
+#[test]
+fn synced_calls_leave_nothing_to_lose() {
+    let Some(mounted) = Mounted::new(2) else { return };
+    let (mut state, mut changes) = (1u64, 0);
+    let mut random = |below: u64| {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (state >> 33) % below
+    };
+    for step in 0..1500 {
+        let paths = change_at_random(&mounted.path(step / 750), &mut random);
+        if !paths.is_empty() {
+            assert!(!mounted.ledger.unsaved().is_empty(), "step {step}: a crash would hide the loss of {paths:?}");
+            let path = &paths[random(paths.len() as u64) as usize];
+            File::open(path).and_then(|file| file.sync_all()).unwrap();
+            changes += 1;
+        }
+        assert_eq!(mounted.ledger.unsaved(), [].into(), "step {step}: {paths:?}");
+    }
+    assert!(changes > 300, "only {changes} calls have succeeded");
 }

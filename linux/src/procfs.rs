@@ -65,6 +65,8 @@ pub struct Stat {
     pub state: char,
     /// The id of its parent.
     pub parent: u32,
+    /// Whether it still runs the program of its parent, because it has not called `exec`.
+    pub has_only_forked: bool,
     /// The number of its threads.
     pub threads: u32,
     /// When it started, in clock ticks since boot.
@@ -91,6 +93,8 @@ impl Stat {
             name: name.to_owned(),
             state: field(3)?.parse().ok()?,
             parent: field(4)?.parse().ok()?,
+            // `PF_FORKNOEXEC` in include/linux/sched.h.
+            has_only_forked: field(9)?.parse::<u32>().ok()? & 0x40 != 0,
             threads: field(20)?.parse().ok()?,
             started: field(22)?.parse().ok()?,
             exit_code: field(52).and_then(|code| code.parse().ok()).unwrap_or(0),

@@ -10,8 +10,8 @@
 //! Excludes: other nodes, the order of writes, the cost of anything.
 
 use crate::api::{
-    After, Block, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, TokenSet, Upcalls, Usage, Use, Want,
-    Write, WriteId, ZEROS,
+    After, Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, TokenSet, Upcalls, Usage,
+    Use, Want, Write, WriteId, ZEROS,
 };
 use crate::blocks::allocator::{Allocator, Outcome};
 use crate::tokens::holder::Forgotten;
@@ -76,6 +76,7 @@ struct State {
     in_doubt: bool,
     lost: Vec<FlushTarget>,
     loss_count: u64,
+    commits: u64,
     refused: u32,
     damaged: BTreeSet<BlockNo>,
     /// Versions that only another copy has.
@@ -483,9 +484,10 @@ impl Disk for MemoryDisk {
                 }
             }
         }
+        state.commits += 1;
         if let Some(upcalls) = &state.upcalls {
             let objects: BTreeSet<ObjectId> = operation.writes.iter().map(|write| write.object).collect();
-            upcalls.committed(&Vec::from_iter(objects), self.last_commit(), call);
+            upcalls.committed(&Vec::from_iter(objects), CommitMark(state.commits), call);
         }
         match &mut state.recorded {
             Some(recorded) => recorded.push(operation),
@@ -511,6 +513,10 @@ impl Disk for MemoryDisk {
             let concerns = |lost: &FlushTarget| targets.contains(lost) || targets.contains(&FlushTarget::All);
             if state.lost.iter().any(concerns) { Err(DiskError::Lost) } else { Ok(()) }
         })
+    }
+
+    fn last_commit(&self) -> CommitMark {
+        CommitMark(self.shared.state.lock().commits)
     }
 
     fn has_loss(&self, object: ObjectId) -> bool {

@@ -13,6 +13,7 @@ use node::failure::{Context, Outcome};
 use node::losses::Inherited;
 use node::report::events::Kind;
 use sld::ObjectId;
+use std::collections::BTreeSet;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use tokio::task::block_in_place;
@@ -22,6 +23,8 @@ pub(crate) struct Held {
     pub(super) mounted: Remembered,
     holder: MountHolder,
     parcel: Parcel,
+    /// The inodes of `loss`. The holder adds those whose pages it refuses later, and the mount must then report again.
+    recorded: BTreeSet<u64>,
 }
 
 impl Held {
@@ -29,7 +32,8 @@ impl Held {
     pub(crate) fn find(holders: &MountHolders, handed: &[Handed]) -> Vec<Held> {
         let inherited: Vec<_> = handed.iter().flat_map(|mount| &mount.session.holder).map(MountHolder::process).collect();
         let held = |(holder, parcel): (MountHolder, Parcel)| {
-            serde_json::from_slice(&parcel.label).ok().map(|mounted| Held { mounted, holder, parcel })
+            let recorded = Ledger::open(parcel.ledger.as_fd()).iter().flat_map(|ledger| ledger.unsaved().into_keys()).collect();
+            serde_json::from_slice(&parcel.label).ok().map(|mounted| Held { mounted, holder, parcel, recorded })
         };
         holders.find(&inherited).into_iter().filter_map(held).collect()
     }
@@ -80,7 +84,7 @@ impl Mounts {
     }
 
     /// Returns the number of files that programs must open again.
-    async fn revive(self: &Arc<Self>, Held { mounted, holder, parcel }: Held) -> Outcome<usize> {
+    async fn revive(self: &Arc<Self>, Held { mounted, holder, parcel, recorded }: Held) -> Outcome<usize> {
         let what = || "cannot take it from its holder".to_owned();
         // These can wait for long. Meanwhile the holder lets users kill programs and unmount.
         self.until_recovered().await?;
@@ -92,7 +96,7 @@ impl Mounts {
         let claims = remains.claims(&fs, &ledger).await;
         let mut lost = self.node.locks().0.reclaim(claims, Box::pin(self.node.grants_after(remains.epoch()))).await;
         lost.extend(remains.spoiled());
-        let _recorded = Inherited::new(&self.node, mounted.source().fs, ledger.unsaved().into_keys().collect());
+        let _recorded = Inherited::new(&self.node, mounted.source().fs, recorded);
         let session = Session { fuse: parcel.fuse, predecessor: Some(remains), ledger, holder: Some(holder), hidden_root: None };
         self.serve(&mounted.fs, &mounted.dir, mounted.options, session).await.map(|()| lost.len())
     }

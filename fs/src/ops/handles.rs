@@ -133,8 +133,6 @@ impl FileSystem {
         // In this order, because a loss may have followed the name's commit.
         names.add(ino, entry_block);
         names.follow(losses);
-        drop(names);
-        self.call().inspect(|call| call.named(ino));
     }
 
     /// The remembered names, with the doubts that the losses until now have raised.

@@ -412,6 +412,8 @@ impl Work<'_> {
             self.inode(entry.ino)?.keep_records_of_directory(&[record, hidden_record]);
             if entry.kind == FileKind::File && !exchange {
                 self.fs.linger(entry.ino);
+                let generation = self.inode(entry.ino)?.generation;
+                self.fs.call().inspect(|call| call.replaces(entry.ino, generation));
             }
             orphans.extend(self.drop_record(entry.ino, record, now, new_clean).await?);
         }

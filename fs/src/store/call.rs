@@ -25,10 +25,11 @@ pub trait Author: Send + Sync {
     fn object(&self) -> ObjectId;
     /// Whether the call may still change its object.
     fn may_commit(&self) -> bool;
-    /// The call has changed its object. The disk holds its lock.
-    fn committed(&self, mark: CommitMark);
-    /// The last commit has given an inode a name. So an `fsync` of that inode makes the commit durable.
-    fn named(&self, ino: Ino);
+    /// The next commit gives the name of this file to another one.
+    fn replaces(&self, ino: Ino, generation: u64);
+    /// The call has changed these objects, among them its own. An `fsync` of any of them makes the commit durable. The disk holds its
+    /// lock.
+    fn committed(&self, objects: &[ObjectId], mark: CommitMark);
 }
 
 /// Tells the mounts of a file system on this node apart.
@@ -88,12 +89,12 @@ impl Call {
 
     /// Tells the author about a commit, if that has changed its object.
     pub fn committed(&self, objects: &[ObjectId], mark: CommitMark) {
-        self.author.get().filter(|author| objects.contains(&author.object())).inspect(|author| author.committed(mark));
+        self.author.get().filter(|author| objects.contains(&author.object())).inspect(|author| author.committed(objects, mark));
     }
 
-    /// Tells the author that the last commit has given an inode a name.
-    pub(crate) fn named(&self, ino: Ino) {
-        self.author.get().inspect(|author| author.named(ino));
+    /// Tells the author that the next commit gives the name of this file to another one.
+    pub(crate) fn replaces(&self, ino: Ino, generation: u64) {
+        self.author.get().inspect(|author| author.replaces(ino, generation));
     }
 }
 
@@ -114,9 +115,9 @@ mod tests {
             false
         }
 
-        fn committed(&self, _mark: CommitMark) {}
+        fn replaces(&self, _ino: Ino, _generation: u64) {}
 
-        fn named(&self, _ino: Ino) {}
+        fn committed(&self, _objects: &[ObjectId], _mark: CommitMark) {}
     }
 
     #[tokio::test]

@@ -9,16 +9,12 @@
 //! - Only the newest loss is remembered: it concerns every process that an earlier one does.
 //! - The list of processes that got a report is barely longer than that of running processes.
 //!
-//! Excludes: what `fsync` and `close` report (`handles`).
+//! Excludes: what `fsync` and `close` report (`lost_files`).
 
-use super::Thread;
-use nix::time::{ClockId, clock_gettime};
+use super::{Thread, Ticks};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-/// The unit of start times in `/proc`.
-const TICK: Duration = Duration::from_millis(10);
 /// The list of processes may always grow to this length before exited ones are removed.
 const FEW: usize = 64;
 
@@ -27,14 +23,14 @@ const FEW: usize = 64;
 struct Process {
     id: u32,
     /// In ticks since the machine booted.
-    started: u128,
+    started: u64,
 }
 
 impl Process {
     /// The process that a thread belongs to.
     fn of(thread: u32) -> Option<Process> {
         let Thread(id) = Thread(thread).process()?;
-        Some(Process { id, started: linux::procfs::Stat::of(id)?.started.into() })
+        Some(Process { id, started: linux::procfs::Stat::of(id)?.started })
     }
 
     fn is_there(&self) -> bool {
@@ -46,14 +42,14 @@ impl Process {
 #[derive(Debug)]
 struct Loss {
     /// In ticks since the machine booted.
-    at: u128,
+    at: u64,
     reported: BTreeSet<Process>,
     /// Exited processes are removed from `sent` when it is longer than this.
     many: usize,
 }
 
 impl Loss {
-    fn new(at: u128) -> Self {
+    fn new(at: u64) -> Self {
         Loss { at, reported: BTreeSet::new(), many: FEW }
     }
 
@@ -76,8 +72,7 @@ pub(crate) struct Reports(Mutex<Option<Loss>>);
 impl Reports {
     /// Records a loss of write-behind data.
     pub(crate) fn lose(&self) {
-        let now = clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default();
-        *self.0.lock() = Some(Loss::new(now.as_nanos() / TICK.as_nanos()));
+        *self.0.lock() = Some(Loss::new(Ticks::now().0));
     }
 
     /// Whether a thread that waits for everything to be durable must get an error. It counts as reported to its process from now

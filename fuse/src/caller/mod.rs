@@ -6,10 +6,12 @@ pub(super) mod loss_reports;
 pub(super) mod permissions;
 mod polling;
 mod process;
+mod programs;
 mod rights;
 mod syscall;
 
 pub(super) use process::{Fate, SessionId, Ticks};
+pub(super) use programs::{Actor, Actors, Census, Elder, LOOK_MAX, Program};
 pub(super) use rights::Rights;
 
 /// A thread that waits for a reply, by its id; 0 stands for none. The daemon cannot inspect threads in other process namespaces.

@@ -13,7 +13,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 /// The time since the machine booted, in the unit of start times in `/proc`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Ticks(pub(crate) u64);
 
 impl Ticks {
@@ -80,6 +80,15 @@ impl Thread {
         if exits_by_signal() || super::polling::is_killed(&status) { Fate::Killed } else { Fate::Alive }
     }
 
+    /// When the process has started. `None` if it has ended. This can wait for the mount.
+    pub(crate) fn started(self) -> Option<Ticks> {
+        match Stat::of(self.0) {
+            Some(stat) => (!matches!(stat.state, 'Z' | 'X') || stat.threads > 1).then_some(Ticks(stat.started)),
+            // The daemon may lack a descriptor.
+            None => self.exists().then_some(Ticks(0)),
+        }
+    }
+
     /// Whether the id is in use, also by a process that waits for its parent.
     pub(crate) fn exists(self) -> bool {
         i32::try_from(self.0).is_ok_and(|id| getsid(Some(Pid::from_raw(id))) != Err(nix::errno::Errno::ESRCH))
@@ -89,19 +98,6 @@ impl Thread {
 /// The id of a process session. The kernel uses it again when the last process of the session has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SessionId(pub(crate) u32);
-
-impl SessionId {
-    /// When the process with this id has started, if there is one. It leads the session, or else the session has ended. This can
-    /// wait for the mount.
-    pub(crate) fn leader_started(self) -> Option<Ticks> {
-        Stat::of(self.0).map(|stat| Ticks(stat.started))
-    }
-
-    /// All processes that have a session. `None` if `/proc` cannot be read.
-    pub(crate) fn members() -> Option<Vec<(SessionId, Thread)>> {
-        Some(procfs::processes()?.into_iter().map(Thread).filter_map(|process| Some((process.session()?, process))).collect())
-    }
-}
 
 #[cfg(test)]
 mod tests {
@@ -117,11 +113,11 @@ mod tests {
             std::thread::sleep(Duration::from_millis(1));
         }
         assert_eq!((process.fate(), process.session()), (Fate::Alive, Some(session)));
-        assert!(session.leader_started().is_some_and(|started| (before..=Ticks::now()).contains(&started)));
-        assert!(SessionId::members().unwrap().iter().any(|(of, member)| (*of, member.0) == (session, process.0)));
+        assert!(process.started().is_some_and(|started| (before..=Ticks::now()).contains(&started)));
+        assert!(crate::caller::Census::default().members(session.into()).iter().any(|member| member.0 == process.0));
         child.kill().unwrap();
         child.wait().unwrap();
-        assert_eq!((process.fate(), process.session(), session.leader_started()), (Fate::Gone, None, None));
+        assert_eq!((process.fate(), process.session(), process.started()), (Fate::Gone, None, None));
         assert_eq!((Thread(0).fate(), Thread(0).session()), (Fate::Alive, None));
     }
 }

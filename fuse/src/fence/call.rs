@@ -1,15 +1,14 @@
 //! One call that changes the mount, from its arrival to its last commit.
 
 use super::Fence;
-use crate::caller::{Fate, SessionId, Thread, Ticks};
+use super::pending::Change;
+use crate::caller::{Actor, Fate, Thread, Ticks};
+use crate::outlive::ledger::Seen;
 use fs::{Author, FsError, Ino};
 use parking_lot::Mutex;
 use sld::{CommitMark, ObjectId};
+use smallvec::SmallVec;
 use std::sync::Arc;
-use std::time::Duration;
-
-/// How long a barred caller waits for a look at its session's leader. The leader may in turn wait for the caller.
-const LOOK_MAX: Duration = Duration::from_secs(1);
 
 /// The origin of a change.
 #[derive(Clone, Copy, Debug)]
@@ -26,12 +25,12 @@ struct Call {
     fence: Arc<Fence>,
     ino: Ino,
     source: Source,
-    sessions: Vec<SessionId>,
-    /// The sessions existed at this time.
-    at: Ticks,
+    /// The caller, or the mappers. There is at least one.
+    actors: SmallVec<[Arc<Actor>; 1]>,
+    /// The file whose present contents the call takes away, with its generation.
+    outdates: Mutex<Option<(Ino, u64)>>,
     /// `Fence::calm_since` when the call arrived.
     calm: Option<u64>,
-    last: Mutex<Option<CommitMark>>,
 }
 
 impl Call {
@@ -59,48 +58,61 @@ impl Author for Call {
     }
 
     fn may_commit(&self) -> bool {
-        !self.sessions.iter().any(|session| self.fence.bars.lock().has(*session)) && !self.is_late()
+        let is_barred = match self.source {
+            Source::Mappings => self.fence.losses().refuses_pages(self.ino, &self.actors, Ticks::now),
+            Source::Thread(_) | Source::Synchronous(_) => self.fence.losses().refuses_change(&self.actors[0], Ticks::now),
+        };
+        !is_barred && !self.is_late()
     }
 
-    fn committed(&self, mark: CommitMark) {
-        if matches!(self.source, Source::Synchronous(_)) {
-            return;
-        }
-        *self.last.lock() = Some(mark);
-        self.sessions.iter().for_each(|session| self.fence.pending.lock().add(self.ino, *session, self.at, mark));
+    fn replaces(&self, ino: Ino, generation: u64) {
+        *self.outdates.lock() = Some((ino, generation));
     }
 
-    fn named(&self, ino: Ino) {
-        let last = self.last.lock().take();
-        if let (Some(mark), [session]) = (last, &self.sessions[..]) {
-            self.fence.pending.lock().name(self.ino, *session, mark, ino);
+    fn committed(&self, objects: &[ObjectId], mark: CommitMark) {
+        let mut others: SmallVec<_> = super::inodes(objects).filter(|ino| *ino != self.ino).collect();
+        others.sort_unstable();
+        others.dedup();
+        let (outdates, mut pending) = (*self.outdates.lock(), self.fence.pending.lock());
+        for actor in &self.actors {
+            let seen =
+                outdates.map(|(ino, generation)| Seen { ino, generation, program: actor.program, is_replaced: ino != self.ino });
+            let (author, seen) = if matches!(self.source, Source::Synchronous(_)) { (None, None) } else { (actor.session, seen) };
+            pending.add(Change { ino: self.ino, others: others.clone(), author, seen }, mark);
         }
     }
 }
 
 impl Fence {
-    /// Returns the author of a call that may change a file, or the names in a directory.
+    /// Returns the author of a call that may change a file, or the names in a directory. A call that changes the file's contents
+    /// has its `generation`.
     ///
     /// # Errors
     /// `Refused` if the source may change nothing.
-    pub(crate) async fn admit(self: &Arc<Self>, source: Source, ino: Ino) -> Result<impl Author + use<>, FsError> {
+    pub(crate) async fn admit(
+        self: &Arc<Self>,
+        source: Source,
+        ino: Ino,
+        generation: Option<u64>,
+    ) -> Result<impl Author + use<>, FsError> {
         let calm = self.calm_since();
-        let mut sessions: Vec<SessionId> = match source {
-            Source::Thread(thread) | Source::Synchronous(thread) => thread.session().into_iter().collect(),
-            Source::Mappings => {
-                self.mappers.lock().of(ino.0).filter_map(|(mapper, _)| Thread(mapper.process).session()).collect()
-            }
+        let threads: SmallVec<[Thread; 1]> = match source {
+            Source::Thread(thread) | Source::Synchronous(thread) => [thread].into(),
+            Source::Mappings => self.mappers.lock().of(ino.0).map(|(mapper, _)| Thread(mapper.process)).collect(),
         };
-        sessions.sort_unstable();
-        sessions.dedup();
-        let at = Ticks::now();
-        if let (Source::Thread(_) | Source::Synchronous(_), &[session]) = (source, &sessions[..])
-            && self.bars.lock().has(session)
-        {
-            let fence = self.clone();
-            let _ = tokio::time::timeout(LOOK_MAX, tokio::task::spawn_blocking(move || fence.has_leader(session))).await;
+        let mut actors: SmallVec<[Arc<Actor>; 1]> = SmallVec::new();
+        for thread in threads {
+            actors.push(self.actor(thread).await);
         }
-        let call = Call { fence: self.clone(), ino, source, sessions, at, calm, last: Mutex::new(None) };
+        if actors.is_empty() {
+            actors.push(Arc::default());
+        }
+        // A page waits for no look, because its file can have very many.
+        if !matches!(source, Source::Mappings) && self.losses().bars(&actors[0]) {
+            Box::pin(self.look()).await;
+        }
+        let outdates = Mutex::new(generation.map(|generation| (ino, generation)));
+        let call = Call { fence: self.clone(), ino, source, actors, outdates, calm };
         if call.may_commit() { Ok(call) } else { Err(FsError::Refused) }
     }
 }

@@ -1,105 +1,179 @@
-//! Keeps programs from changing a mount when a crash or a cut-off has made their changes wrong.
+//! Keeps programs from building on what a crash or a cut-off has taken from them.
 //!
-//! **Barred sessions.** A loss undoes calls that have returned, and their programs still run. They would build on a lock directory
-//! or a claimed job that they no longer have. A script does each step in another process, so the unit is the process session.
+//! **Losses.** A loss undoes calls that have returned, and their programs still run. They would read old data back, or rely on a lock
+//! directory that they no longer have. So `pending` notes who knows of each call until that is durable. A loss moves these notes
+//! into the mount's table (`losses`), which decides about each further call.
 //!
 //! **Late changes.** When a node is declared dead, a program on another node can take over the work of a program here. If the
 //! program here is killed, its waiting calls and its mapped pages would still overwrite the new work. So the mount is *wary* for
 //! a while after its return, and looks for a kill before each commit.
 //!
 //! Invariants:
-//! - The disk reports commits and losses under one lock. So a session is barred before any commit that follows its loss.
-//! - While the mount is calm, a change costs a free session one system call.
-//! - Kernel threads and callers that the daemon cannot see always pass.
+//! - The disk reports commits and losses under one lock. So the table has a loss before any commit that follows it.
+//! - While the mount is calm, a change, an open or a lock costs a known thread one system call.
+//! - No bar meets kernel threads, or callers that the daemon cannot see.
 //!
-//! Excludes: the reports that `fsync` and `close` give (`lost_files`).
+//! Excludes: how `fsync`, `close` and `rename` give their reports (`lost_files`).
 
-mod bars;
 mod call;
+mod losses;
 mod mappers;
 mod pending;
 mod report;
+mod survey;
 
 pub(super) use call::Source;
+pub(super) use pending::Pending;
 pub use report::{BarReason, BarredProgram, Lost, LostLock};
 
-use super::caller::{Fate, SessionId, Thread, Ticks};
+use super::caller::{Actor, Actors, Fate, Program, Thread, Ticks};
 use super::kernel::Lifetime;
 use super::outlive::ledger::{Fact, Ledger};
-use bars::Bars;
 use fs::Ino;
+use fuser::FileHandle;
+use losses::Losses;
 use mappers::{Mapper, Mappers};
-use parking_lot::Mutex;
-use pending::Pending;
-use sld::{CommitMark, Disk};
+use parking_lot::{Mutex, MutexGuard};
+use sld::{CommitMark, Disk, FlushTarget, ObjectId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 /// How often the tables are tidied.
 const TEND: Duration = Duration::from_millis(250);
+/// Every so many rounds of `TEND` the fence looks at the processes.
+const SURVEY_ROUNDS: u64 = 4;
 /// The mount stays wary for this many rounds of `TEND` in which the node can write. By then the kernel has written back all older
 /// pages (`Invalidator::refresh`).
 const WARY_ROUNDS: u32 = 20;
-/// Above this many pairs of inode and session, the sessions that have ended are dropped.
-const PENDING_MANY: usize = 1 << 17;
 
-/// The fence of one mount.
+pub(super) fn inodes(objects: &[ObjectId]) -> impl Iterator<Item = Ino> {
+    objects.iter().filter_map(|object| if let ObjectId::Inode(ino) = object { Some(Ino(*ino)) } else { None })
+}
+
+/// The fence of one mount. It names a file by its inode, which is also the kernel's number.
 #[derive(Debug)]
 pub(crate) struct Fence {
-    pending: Mutex<Pending>,
-    bars: Mutex<Bars>,
+    pending: Arc<Mutex<Pending>>,
+    losses: Mutex<Losses>,
+    /// Whether the table has ever had a spoiled handle. Until then, reads need not lock it.
+    has_spoiled: AtomicBool,
     mappers: Mutex<Mappers>,
+    actors: Actors,
+    elders: Arc<tokio::sync::Mutex<survey::Elders>>,
     /// How often this daemon has learnt that the node was declared dead.
     deaths: AtomicU64,
     /// The rounds for which the mount stays wary.
     wary: AtomicU32,
-    ledger: Arc<Ledger>,
 }
 
 impl Fence {
-    pub(super) fn new(ledger: &Arc<Ledger>) -> Fence {
+    pub(super) fn new(ledger: &Arc<Ledger>, pending: &Arc<Mutex<Pending>>) -> Fence {
+        pending.lock().add_ledger(ledger);
         Fence {
-            pending: Pending::new(ledger.clone()).into(),
-            bars: Bars::new(ledger.clone()).into(),
+            pending: pending.clone(),
+            losses: Losses::new(ledger).into(),
+            has_spoiled: AtomicBool::new(false),
             mappers: Mappers::new(ledger.clone()).into(),
+            actors: Actors::default(),
+            elders: Arc::default(),
             deaths: AtomicU64::new(0),
             wary: AtomicU32::new(0),
-            ledger: ledger.clone(),
         }
     }
 
-    /// Takes over the tables of the previous daemon. The changes that were pending there are lost.
+    pub(crate) fn losses(&self) -> MutexGuard<'_, Losses> {
+        self.losses.lock()
+    }
+
+    /// Makes a change of the table that can spoil handles.
+    fn spoiling<T>(&self, change: impl FnOnce(&mut Losses) -> T) -> T {
+        let mut losses = self.losses();
+        let result = change(&mut losses);
+        self.has_spoiled.fetch_or(losses.has_spoiled(), SeqCst);
+        result
+    }
+
+    pub(crate) async fn actor(&self, thread: Thread) -> Arc<Actor> {
+        self.actors.of(thread).await
+    }
+
+    /// Takes over the tables of the previous daemon.
     pub(super) fn restore(&self, facts: &[Fact]) {
+        self.spoiling(|losses| losses.restore(facts));
         for &fact in facts {
-            match fact {
-                Fact::Barred { session, at } => self.bars.lock().add(SessionId(session), Ticks(at)),
-                Fact::Mapper { node, handle, process } => self.mappers.lock().add(Mapper { node, handle, process }, 0),
-                Fact::Author { session, at, .. } => {
-                    self.bars.lock().add(SessionId(session), Ticks(at));
-                    self.ledger.erase(fact);
-                }
-                _ => {}
+            if let Fact::Mapper { node, handle, process } = fact {
+                self.mappers.lock().add(Mapper { node, handle, process }, 0);
             }
         }
     }
 
-    /// All changes of an inode are durable.
-    pub(super) fn saved(&self, ino: Ino) {
-        self.pending.lock().saved(ino, CommitMark::ALL);
+    /// The calls with these facts of [`Pending`] were lost at this time. Returns the files that have lost contents.
+    pub(super) fn undo(&self, facts: &[Fact], at: Ticks) -> BTreeSet<Ino> {
+        self.spoiling(|losses| losses.add(facts, at))
+    }
+
+    /// The mount has refused pages of a file. Returns whether that is a new loss.
+    pub(super) fn drop_pages(&self, ino: Ino, generation: u64) -> bool {
+        self.spoiling(|losses| losses.spoil(&[(ino, generation)].into(), Ticks::now()))
+    }
+
+    /// This node has lost all locks on these files. `held` has the handles that had one, each with the process that took it.
+    pub(super) fn lose_locks(&self, files: &BTreeSet<Ino>, held: &[(FileHandle, LostLock)]) {
+        self.spoiling(|losses| {
+            losses.spoil_handles(|ino, _| files.contains(&ino));
+            for (handle, lock) in held {
+                losses.lose_lock(handle.0, Thread(lock.pid).session().map_or(Program::UNKNOWN, Program::from));
+            }
+        });
+    }
+
+    /// A file's handles up to the number `last` belong to a generation that is gone.
+    pub(super) fn retire(&self, ino: Ino, last: u64) {
+        self.spoiling(|losses| losses.retire(ino, last));
+    }
+
+    /// Ends all bars, and lets all programs open all files.
+    pub(super) fn acknowledge(&self) {
+        self.losses().acknowledge();
+    }
+
+    /// Whether all calls through a handle must fail.
+    pub(crate) fn is_spoiled(&self, node: u64, handle: FileHandle) -> bool {
+        self.has_spoiled.load(SeqCst) && self.losses().refuses_handle(Ino(node), handle.0)
+    }
+
+    /// Whether a file has such handles.
+    pub(crate) fn has_spoiled(&self, node: u64) -> bool {
+        self.has_spoiled.load(SeqCst) && self.losses().spoiled_of(Ino(node)).next().is_some()
+    }
+
+    /// Whether an actor may open a file for reading.
+    pub(crate) async fn may_read(self: &Arc<Self>, actor: &Actor, ino: Ino, generation: u64) -> bool {
+        if self.losses().in_the_way(actor, ino, generation).is_empty() {
+            return true;
+        }
+        Box::pin(self.look()).await;
+        !self.losses().refuses_open(actor, ino, generation)
+    }
+
+    pub(super) fn opened(&self, ino: Ino, handle: FileHandle, actor: &Actor) {
+        self.losses().opened(ino, handle.0, actor.program);
+    }
+
+    pub(super) fn released(&self, node: u64, handle: FileHandle) {
+        // A loss must find the reader in one of the two tables.
+        let mut pending = self.pending.lock();
+        let reader = self.losses().released(handle.0);
+        reader.into_iter().for_each(|reader| pending.read(Ino(node), reader));
+        drop(pending);
+        self.mappers.lock().released(node, handle.0);
     }
 
     /// An inode and its names are durable, up to a mark.
     pub(super) fn synced(&self, ino: Ino, until: CommitMark) {
         self.pending.lock().synced(ino, until);
-    }
-
-    /// The pending changes of an inode are lost.
-    pub(super) fn undone(&self, ino: Ino) {
-        let mut pending = self.pending.lock();
-        pending.authors(ino).into_iter().for_each(|(session, at)| self.bars.lock().add(session, at));
-        pending.saved(ino, CommitMark::ALL);
     }
 
     /// Forgets the changes that are durable, although later ones keep their inodes unsaved.
@@ -111,53 +185,12 @@ impl Fence {
         }
     }
 
-    /// The processes of the barred sessions.
-    pub(super) fn barred(&self) -> Vec<BarredProgram> {
-        let sessions = self.bars.lock().sessions();
-        if sessions.is_empty() {
-            return Vec::new();
-        }
-        let members = SessionId::members().unwrap_or_default().into_iter();
-        let members = members.filter(|(session, process)| sessions.contains(session) && process.fate() != Fate::Gone);
-        members
-            .filter_map(|(session, process)| {
-                Some(BarredProgram {
-                    session: session.0,
-                    pid: process.0,
-                    name: process.program()?,
-                    control_group: process.control_group(),
-                    reason: BarReason::UndoneChange,
-                    ino: None,
-                    was_refused: true,
-                })
-            })
-            .collect()
-    }
-
-    /// Lets all sessions change the mount again.
-    pub(super) fn lift_bars(&self) {
-        let mut bars = self.bars.lock();
-        bars.sessions().into_iter().for_each(|session| bars.lift(session));
-    }
-
-    /// Whether a process has the id of a barred session. Lifts the bar if the id was used again. Can wait for the mount.
-    fn has_leader(&self, session: SessionId) -> bool {
-        session.leader_started().inspect(|started| self.bars.lock().leader_started(session, *started)).is_some()
-    }
-
-    /// Forgets the sessions that have ended. Can wait for the mount.
-    fn drop_ended_sessions(&self) {
-        let (seen, mut barred) = (Ticks::now(), self.bars.lock().sessions());
-        barred.retain(|session| !self.has_leader(*session));
-        if barred.is_empty() && self.pending.lock().len() <= PENDING_MANY {
-            return;
-        }
-        let Some(members) = SessionId::members() else { return };
-        let living: BTreeSet<SessionId> = members.into_iter().map(|(session, _)| session).collect();
-        barred.into_iter().for_each(|session| self.bars.lock().searched(session, &living));
-        let mut pending = self.pending.lock();
-        if pending.len() > PENDING_MANY {
-            pending.drop_sessions(&living, seen);
+    /// Waits until the fence can note another call.
+    pub(super) async fn make_room(&self, disk: &dyn Disk) {
+        if self.pending.lock().is_full() {
+            // The programs whose data is lost get the error.
+            let _ = disk.flush_quietly(&[FlushTarget::All]).await;
+            self.confirm(disk);
         }
     }
 
@@ -167,11 +200,6 @@ impl Fence {
         if is_new && let Some(Thread(process)) = thread.process() {
             self.mappers.lock().add(Mapper { node, handle, process }, self.deaths.load(SeqCst));
         }
-    }
-
-    /// A handle that allows stores is released.
-    pub(super) fn released(&self, node: u64, handle: u64) {
-        self.mappers.lock().released(node, handle);
     }
 
     /// Whether pages of a file may hold stores that a dead program made before this node was declared dead.
@@ -212,18 +240,19 @@ impl Fence {
 
     /// Keeps the tables short. Never returns. `stuck`: how long this node has been unable to write.
     pub(super) async fn tend(self: Arc<Self>, disk: Arc<dyn Disk>, stuck: Lifetime) {
-        let mut search: Option<tokio::task::JoinHandle<()>> = None;
-        loop {
+        let mut survey: Option<tokio::task::JoinHandle<()>> = None;
+        for round in 1.. {
             tokio::time::sleep(TEND).await;
             self.confirm(&*disk);
             if stuck().is_zero() {
                 self.calm_down();
             }
-            let has_bars = !self.bars.lock().sessions().is_empty();
-            if (has_bars || self.pending.lock().len() > PENDING_MANY) && search.as_ref().is_none_or(|search| search.is_finished())
-            {
-                let fence = self.clone();
-                search = Some(tokio::task::spawn_blocking(move || fence.drop_ended_sessions()));
+            if round % SURVEY_ROUNDS == 0 {
+                self.actors.forget();
+                if self.losses().has_subjects() && survey.as_ref().is_none_or(tokio::task::JoinHandle::is_finished) {
+                    let fence = self.clone();
+                    survey = Some(tokio::spawn(async move { fence.survey().await }));
+                }
             }
         }
     }

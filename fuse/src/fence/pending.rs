@@ -1,140 +1,130 @@
-//! Which sessions have changes of which inodes that are not durable yet.
+//! The calls of programs that are not durable yet, and what their loss would mean. All mounts of a file system share this table.
+//!
+//! The disk has more unsaved than this: the clean-up after a durable call, and the work of upkeep. No program would miss those.
 //!
 //! Invariants:
-//! - A session stays until its own changes are durable. Later changes by others do not keep it.
-//! - The ledger has one fact for each pair of inode and session.
-//! - The disk limits the number of inodes, and `NAMES_MAX` that of names. `drop_sessions` limits the sessions.
+//! - A call stays until it is durable. Later calls by others do not keep it.
+//! - The ledgers of all mounts have the facts of all calls. So a crash and a cut-off give `Losses::add` the same facts.
+//! - New calls wait while the table is full.
 
-use crate::caller::{SessionId, Ticks};
-use crate::outlive::ledger::{Fact, Ledger};
+use crate::caller::{Program, SessionId};
+use crate::outlive::ledger::{Fact, Ledger, Seen};
+use foldhash::HashMap;
 use fs::Ino;
 use sld::CommitMark;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Arc;
+use smallvec::SmallVec;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
 
-/// Maximum number of new names that an `fsync` of their inodes can confirm. Further ones wait for their directories.
-const NAMES_MAX: usize = 1 << 16;
+const CHANGES_MAX: usize = 1 << 17;
 
-/// One session's changes of one inode.
-#[derive(Debug, Default)]
-struct Changes {
-    /// The session existed at this time.
-    at: Ticks,
-    /// The newest change, and the newest one before it. Neither is in `names`.
-    last: Option<CommitMark>,
-    earlier: Option<CommitMark>,
-    /// The changes that have given these inodes a name in this directory.
-    names: BTreeMap<Ino, CommitMark>,
+/// One call, or several equal ones.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Change {
+    /// The file, or the directory that gets or loses the name. The call is durable when this is.
+    pub(super) ino: Ino,
+    /// The other inodes that it has changed. Their `fsync` makes it durable as well.
+    pub(super) others: SmallVec<[Ino; 2]>,
+    /// The session that has got the call's result before it was durable.
+    pub(super) author: Option<SessionId>,
+    pub(super) seen: Option<Seen>,
+}
+
+impl Change {
+    fn facts(&self) -> impl Iterator<Item = Fact> {
+        let unsaved = self.others.iter().chain([&self.ino]).map(|ino| Fact::Unsaved { ino: ino.0 });
+        let author = self.author.map(|session| Fact::Author { ino: self.ino.0, session: session.0, at: u64::MAX });
+        // A crash between two facts must not leave a bar without a loss.
+        unsaved.chain(author).chain(self.seen.map(Fact::Seen))
+    }
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Pending {
-    changes: BTreeMap<(Ino, SessionId), Changes>,
-    /// Where each inode has its newest entry in `Changes::names`.
-    named: HashMap<Ino, (Ino, SessionId)>,
-    /// The number of entries in all `Changes::names`.
-    names: usize,
-    ledger: Arc<Ledger>,
-}
-
-fn fact((ino, session): (Ino, SessionId), at: Ticks) -> Fact {
-    Fact::Author { ino: ino.0, session: session.0, at: at.0 }
+pub(crate) struct Pending {
+    /// Each with its newest commit.
+    changes: BTreeMap<Change, CommitMark>,
+    by_others: BTreeSet<(Ino, Change)>,
+    /// How many changes have each fact.
+    facts: HashMap<Fact, u32>,
+    /// The ledger of a mount that is gone stays until its changes are durable.
+    ledgers: Vec<Weak<Ledger>>,
 }
 
 impl Pending {
-    pub(super) fn new(ledger: Arc<Ledger>) -> Pending {
-        Pending { ledger, ..Pending::default() }
+    pub(super) fn add_ledger(&mut self, ledger: &Arc<Ledger>) {
+        self.ledgers.retain(|ledger| ledger.strong_count() > 0);
+        self.ledgers.push(Arc::downgrade(ledger));
+        self.facts.keys().for_each(|fact| ledger.note(*fact));
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.changes.len() >= CHANGES_MAX
     }
 
     /// Records a commit.
-    pub(super) fn add(&mut self, ino: Ino, session: SessionId, at: Ticks, mark: CommitMark) {
-        let changes = self.changes.entry((ino, session)).or_default();
-        changes.earlier = changes.earlier.max(changes.last.replace(mark));
-        if changes.at < at {
-            self.ledger.note(fact((ino, session), at));
-            self.ledger.erase(fact((ino, session), std::mem::replace(&mut changes.at, at)));
+    pub(super) fn add(&mut self, change: Change, mark: CommitMark) {
+        if let Some(newest) = self.changes.get_mut(&change) {
+            *newest = mark.max(*newest);
+            return;
         }
-    }
-
-    /// Records that the commit with this mark has given `ino` a name in `dir`.
-    pub(super) fn name(&mut self, dir: Ino, session: SessionId, mark: CommitMark, ino: Ino) {
-        if let Some(changes) = self.changes.get_mut(&(dir, session)).filter(|changes| changes.last == Some(mark))
-            && self.names < NAMES_MAX
-        {
-            changes.last = None;
-            self.names += usize::from(changes.names.insert(ino, mark).is_none());
-            self.named.insert(ino, (dir, session));
-        }
-    }
-
-    fn keys_of(&self, ino: Ino) -> Vec<(Ino, SessionId)> {
-        self.changes.range((ino, SessionId(0))..=(ino, SessionId(u32::MAX))).map(|(key, _)| *key).collect()
-    }
-
-    /// Forgets a session's changes of an inode up to a mark.
-    fn confirm(&mut self, key: (Ino, SessionId), until: CommitMark) {
-        let Some(changes) = self.changes.get_mut(&key) else { return };
-        changes.last.take_if(|mark| *mark <= until);
-        changes.earlier.take_if(|mark| *mark <= until);
-        changes.names.retain(|ino, mark| {
-            if *mark <= until {
-                self.names -= 1;
-                if self.named.get(ino) == Some(&key) {
-                    self.named.remove(ino);
-                }
+        for fact in change.facts() {
+            let count = self.facts.entry(fact).or_default();
+            *count += 1;
+            if *count == 1 {
+                self.ledgers.iter().filter_map(Weak::upgrade).for_each(|ledger| ledger.note(fact));
             }
-            *mark > until
-        });
-        self.tidy(key);
+        }
+        self.by_others.extend(change.others.iter().map(|other| (*other, change.clone())));
+        self.changes.insert(change, mark);
     }
 
-    fn tidy(&mut self, key: (Ino, SessionId)) {
-        if let Some(Changes { at, last: None, earlier: None, names }) = self.changes.get(&key)
-            && names.is_empty()
-        {
-            self.ledger.erase(fact(key, *at));
-            self.changes.remove(&key);
+    /// A program may have read the present contents of a file.
+    pub(super) fn read(&mut self, ino: Ino, reader: Program) {
+        let newest = self.of(ino).filter_map(|(change, mark)| Some((*mark, change.seen.filter(|seen| seen.ino == ino)?))).max();
+        if let Some((mark, seen)) = newest.filter(|_| !self.is_full()) {
+            self.add(Change { ino, seen: Some(Seen { program: reader, ..seen }), ..Change::default() }, mark);
         }
+    }
+
+    fn remove(&mut self, change: &Change) {
+        self.changes.remove(change);
+        change.others.iter().for_each(|other| _ = self.by_others.remove(&(*other, change.clone())));
+        for fact in SmallVec::<[Fact; 6]>::from_iter(change.facts()).into_iter().rev() {
+            let count = self.facts.get_mut(&fact).expect("`add` has counted it");
+            *count -= 1;
+            if *count == 0 {
+                self.facts.remove(&fact);
+                self.ledgers.iter().filter_map(Weak::upgrade).for_each(|ledger| ledger.erase(fact));
+            }
+        }
+    }
+
+    fn of(&self, ino: Ino) -> impl Iterator<Item = (&Change, &CommitMark)> {
+        self.changes.range(Change { ino, ..Change::default() }..).take_while(move |(change, _)| change.ino == ino)
     }
 
     /// The changes of an inode are durable, up to a mark.
-    pub(super) fn saved(&mut self, ino: Ino, until: CommitMark) {
-        self.keys_of(ino).into_iter().for_each(|key| self.confirm(key, until));
+    pub(crate) fn saved(&mut self, ino: Ino, until: CommitMark) {
+        let saved = Vec::from_iter(self.of(ino).filter(|(_, mark)| **mark <= until).map(|(change, _)| change.clone()));
+        saved.iter().for_each(|change| self.remove(change));
     }
 
     /// Like `saved`, and the inode's names are durable as well.
     pub(super) fn synced(&mut self, ino: Ino, until: CommitMark) {
         self.saved(ino, until);
-        if let Some(&key) = self.named.get(&ino)
-            && let Some(changes) = self.changes.get_mut(&key)
-            && changes.names.get(&ino).is_some_and(|mark| *mark <= until)
-        {
-            changes.names.remove(&ino);
-            self.named.remove(&ino);
-            self.names -= 1;
-            self.tidy(key);
-        }
+        let named = self.by_others.range((ino, Change::default())..).take_while(|(other, _)| *other == ino);
+        let saved = Vec::from_iter(named.map(|(_, change)| change).filter(|change| self.changes[*change] <= until).cloned());
+        saved.iter().for_each(|change| self.remove(change));
     }
 
-    /// The sessions that have changed an inode, each with a time at which it existed.
-    pub(super) fn authors(&self, ino: Ino) -> Vec<(SessionId, Ticks)> {
-        self.keys_of(ino).into_iter().map(|key| (key.1, self.changes[&key].at)).collect()
+    /// The facts that hold if an inode loses its changes.
+    pub(crate) fn facts(&self, ino: Ino) -> impl Iterator<Item = Fact> {
+        self.of(ino).flat_map(|(change, _)| change.facts())
     }
 
-    pub(super) fn inodes(&self) -> BTreeSet<Ino> {
-        self.changes.keys().map(|(ino, _)| *ino).collect()
-    }
-
-    /// The number of pairs of inode and session.
-    pub(super) fn len(&self) -> usize {
-        self.changes.len()
-    }
-
-    /// Forgets the sessions that have ended. `living` has all that existed at the time `seen`.
-    pub(super) fn drop_sessions(&mut self, living: &BTreeSet<SessionId>, seen: Ticks) {
-        let ended = self.changes.iter().filter(|((_, session), changes)| changes.at < seen && !living.contains(session));
-        let ended: Vec<_> = ended.map(|(key, _)| *key).collect();
-        ended.into_iter().for_each(|key| self.confirm(key, CommitMark::ALL));
+    pub(super) fn inodes(&self) -> Vec<Ino> {
+        let next = |last: &Ino| self.changes.range(Change { ino: Ino(last.0.checked_add(1)?), ..Change::default() }..).next();
+        std::iter::successors(self.changes.keys().next().map(|change| change.ino), |last| Some(next(last)?.0.ino)).collect()
     }
 }
 
@@ -143,58 +133,76 @@ mod tests {
     use super::*;
 
     const DIR: Ino = Ino(5);
-    const ONE: SessionId = SessionId(1);
-    const TWO: SessionId = SessionId(2);
 
-    fn sessions(pending: &Pending) -> Vec<SessionId> {
-        pending.authors(DIR).into_iter().map(|(session, _)| session).collect()
+    fn pending() -> (Pending, Arc<Ledger>) {
+        let (mut pending, ledger) = (Pending::default(), Arc::new(Ledger::create().unwrap()));
+        pending.add_ledger(&ledger);
+        (pending, ledger)
     }
 
-    fn create(pending: &mut Pending, ino: u64, mark: u64) {
-        pending.add(DIR, ONE, Ticks(1), CommitMark(mark));
-        pending.name(DIR, ONE, CommitMark(mark), Ino(ino));
+    fn change(session: u32, others: &[u64]) -> Change {
+        Change { ino: DIR, others: others.iter().copied().map(Ino).collect(), author: Some(SessionId(session)), seen: None }
+    }
+
+    fn authors(ledger: &Ledger) -> BTreeSet<u32> {
+        ledger
+            .facts()
+            .into_iter()
+            .filter_map(|fact| if let Fact::Author { session, .. } = fact { Some(session) } else { None })
+            .collect()
     }
 
     #[test]
     fn a_busy_neighbour_keeps_no_session() {
-        let ledger = Arc::new(Ledger::create().unwrap());
-        let mut pending = Pending::new(ledger.clone());
-        pending.add(DIR, ONE, Ticks(1), CommitMark(10));
-        (11..20).for_each(|n| pending.add(DIR, TWO, Ticks(n), CommitMark(n)));
+        let (mut pending, ledger) = pending();
+        pending.add(change(1, &[]), CommitMark(10));
+        (11..20).for_each(|mark| pending.add(change(2, &[]), CommitMark(mark)));
         pending.saved(DIR, CommitMark(9));
-        assert_eq!(sessions(&pending), [ONE, TWO]);
+        assert_eq!((authors(&ledger), pending.changes.len(), pending.inodes()), ([1, 2].into(), 2, vec![DIR]));
         pending.saved(DIR, CommitMark(18));
-        assert_eq!(ledger.facts(), [Fact::Author { ino: DIR.0, session: TWO.0, at: 19 }]);
+        assert_eq!(authors(&ledger), [2].into());
         pending.saved(DIR, CommitMark(19));
-        assert!(ledger.facts().is_empty() && pending.len() == 0);
+        assert!(ledger.facts().is_empty() && pending.facts.is_empty());
     }
 
     #[test]
     fn an_fsync_confirms_only_its_own_name() {
-        let mut pending = Pending::default();
-        create(&mut pending, 7, 10);
-        create(&mut pending, 8, 11);
+        let (mut pending, ledger) = pending();
+        pending.add(change(1, &[7]), CommitMark(10));
+        pending.add(change(1, &[8]), CommitMark(11));
         pending.synced(Ino(7), CommitMark(11));
         pending.synced(Ino(8), CommitMark(10));
-        assert_eq!(sessions(&pending), [ONE], "the second name came after its fsync began");
+        pending.saved(Ino(8), CommitMark::ALL);
+        assert_eq!(Vec::from_iter(ledger.unsaved().into_keys()), [5, 8], "the second name came after its fsync began");
         pending.synced(Ino(8), CommitMark(11));
-        assert_eq!(sessions(&pending), []);
+        assert_eq!(ledger.facts(), []);
         // A removal, and then a new name.
-        pending.add(DIR, ONE, Ticks(1), CommitMark(12));
-        create(&mut pending, 9, 13);
+        pending.add(change(1, &[7]), CommitMark(12));
+        pending.add(change(1, &[9]), CommitMark(13));
         pending.synced(Ino(9), CommitMark(13));
-        assert_eq!(sessions(&pending), [ONE]);
+        assert_eq!(authors(&ledger), [1].into());
         pending.synced(DIR, CommitMark(13));
-        assert_eq!((pending.len(), pending.names, pending.named.len()), (0, 0, 0));
+        assert!(ledger.facts().is_empty() && pending.by_others.is_empty());
     }
 
     #[test]
-    fn names_and_sessions_are_bounded() {
+    fn only_readers_of_unsaved_data_count() {
+        let (mut pending, ledger) = pending();
+        let seen = |program| Seen { ino: DIR, generation: 1, program: Program(program), is_replaced: false };
+        pending.read(DIR, Program(1));
+        pending.add(Change { seen: Some(seen(2)), ..change(2, &[]) }, CommitMark(10));
+        pending.read(DIR, Program(3));
+        assert_eq!([1, 2, 3].map(|program| ledger.facts().contains(&Fact::Seen(seen(program)))), [false, true, true]);
+        pending.saved(DIR, CommitMark(10));
+        assert_eq!(ledger.facts(), []);
+    }
+
+    #[test]
+    fn distinct_calls_fill_the_table() {
         let mut pending = Pending::default();
-        (0..NAMES_MAX as u64 + 10).for_each(|n| create(&mut pending, 100 + n, n));
-        assert_eq!((pending.names, pending.named.len()), (NAMES_MAX, NAMES_MAX));
-        pending.add(DIR, TWO, Ticks(5), CommitMark(0));
-        pending.drop_sessions(&BTreeSet::new(), Ticks(5));
-        assert_eq!((sessions(&pending), pending.names, pending.named.len()), (vec![TWO], 0, 0));
+        (1..CHANGES_MAX as u32).for_each(|session| pending.add(change(session, &[]), CommitMark(1)));
+        assert!(!pending.is_full());
+        pending.add(change(1, &[7]), CommitMark(2));
+        assert!(pending.is_full());
     }
 }

@@ -27,7 +27,7 @@ pub struct BarredProgram {
     pub control_group: Option<String>,
     /// Why the mount refuses its calls.
     pub reason: BarReason,
-    /// A file or directory that has lost changes, or the file of the lock. `None` if an older daemon has made the bar.
+    /// A file or directory that has lost changes, or the file of the lock. `None` if the mount does not know it.
     pub ino: Option<Ino>,
     /// Whether the mount has refused a call for this reason, of this process or of one that belongs to the same program.
     pub was_refused: bool,

@@ -8,15 +8,21 @@
 //!
 //! Excludes: what the next daemon concludes from the facts (`remains`).
 
+mod mirrored;
 mod names;
 
+pub(crate) use mirrored::Mirrored;
 pub(crate) use names::CachedName;
 
 use super::slots::{self, Slots, Words};
+use crate::caller::{Program, Ticks};
 use crate::kernel::resume::Greeting;
+use crate::requests::handles;
 use cluster::Epoch;
 use cluster::config::Cut;
 use foldhash::HashMap;
+use fs::Ino;
+use fuser::FileHandle;
 use parking_lot::Mutex;
 use sld::locks::{LockKind, LockRange, LockSpace, LockTarget};
 use sld::{Claim, ObjectId};
@@ -57,24 +63,47 @@ pub(crate) enum Fact {
     Owes { handle: u64 },
     /// A write through a handle has failed.
     Failed { handle: u64 },
-    /// The handles of a file have lost their locks, up to the one with the number `last`.
+    /// A program has opened a handle, or has taken a lock through it.
+    Holder { handle: u64, program: Program },
+    /// An older daemon has spoiled the handles of a file, up to the one with the number `last`.
     LostLocks { node: u64, last: u64 },
+    /// All calls through a handle fail. With `is_shared`, nobody can open its file for reading.
+    Spoiled { node: u64, handle: u64, is_shared: bool },
+    /// A program has lost the locks of a handle.
+    LostLock { ino: Ino, handle: u64, program: Program },
+    /// A program knows contents that are not durable.
+    Seen(Seen),
+    /// A program knew contents that a file has lost at the time `at`.
+    Witness { ino: Ino, generation: u64, program: Program, at: Ticks },
+    /// A process has got no error for a call of its session that was lost at the time `at`.
+    Untold { process: u32, at: Ticks, ino: Ino },
     /// A process holds a lock.
     Lock(Claim),
-    /// An inode has changes that are not durable.
+    /// A call has changed an inode, and is not durable.
     Unsaved { ino: u64 },
     /// An inode has lost changes, and no `fsync` has reported that.
     Unreported { ino: u64, report: Report },
-    /// A session has changed an inode, and the change is not durable. The session existed at the time `at`.
+    /// A session has changed an inode, and the change is not durable. The session began before the time `at`.
     Author { ino: u64, session: u32, at: u64 },
-    /// The session that had this id at the time `at` may change nothing.
-    Barred { session: u32, at: u64 },
+    /// The session that had this id at the time `at` may change nothing. It has lost a change of `ino`, or that is 0.
+    Barred { session: u32, at: u64, ino: Ino },
     /// A process may store into the pages of a file.
     Mapper { node: u64, handle: u64, process: u32 },
     /// Node 1 is a hidden root, and the file system's root has its own number.
     HiddenRoot,
     /// The mount shows this snapshot. Its name may belong to another one by now.
     Pinned(Cut),
+}
+
+/// A program that would see a file go back if a call were lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Seen {
+    pub(crate) ino: Ino,
+    /// 0 if the mount does not know it.
+    pub(crate) generation: u64,
+    pub(crate) program: Program,
+    /// The call has given the file's name to another one. So only that name would go back, and no open handle.
+    pub(crate) is_replaced: bool,
 }
 
 /// A mount's record of a loss that no `fsync` has reported.
@@ -113,6 +142,8 @@ impl Fact {
             Fact::Owes { handle } => [4, handle, 0, 0, 0],
             Fact::Failed { handle } => [5, handle, 0, 0, 0],
             Fact::LostLocks { node, last } => [6, node, last, 0, 0],
+            // An older daemon reads this as `LostLocks`.
+            Fact::Spoiled { node, handle, is_shared } => [6, node, handles::number(FileHandle(handle)), handle, is_shared.into()],
             Fact::Lock(Claim { target, owner, range, kind, pid }) => {
                 let ObjectId::Inode(ino) = target.object else { unreachable!("programs lock only files") };
                 let (is_flock, is_write) = (u64::from(target.space == LockSpace::Flock), u64::from(kind == LockKind::Write));
@@ -124,10 +155,15 @@ impl Fact {
                 [10, ino, flags, generation.unwrap_or(0), 0]
             }
             Fact::Author { ino, session, at } => [11, ino, session.into(), at, 0],
-            Fact::Barred { session, at } => [12, session.into(), at, 0, 0],
+            Fact::Barred { session, at, ino } => [12, session.into(), at, ino.0, 0],
             Fact::Mapper { node, handle, process } => [13, node, handle, process.into(), 0],
             Fact::HiddenRoot => [20, 0, 0, 0, 0],
             Fact::Pinned(number) => [21, number.0.into(), 0, 0, 0],
+            Fact::Holder { handle, program } => [22, handle, program.0, 0, 0],
+            Fact::LostLock { ino, handle, program } => [23, ino.0, handle, program.0, 0],
+            Fact::Seen(Seen { ino, generation, program, is_replaced }) => [24, ino.0, generation, program.0, is_replaced.into()],
+            Fact::Witness { ino, generation, program, at } => [25, ino.0, generation, program.0, at.0],
+            Fact::Untold { process, at, ino } => [26, process.into(), at.0, ino.0, 0],
         }
     }
 
@@ -138,7 +174,8 @@ impl Fact {
             3 => Fact::Owner { handle: a, owner: b },
             4 => Fact::Owes { handle: a },
             5 => Fact::Failed { handle: a },
-            6 => Fact::LostLocks { node: a, last: b },
+            6 if c == 0 => Fact::LostLocks { node: a, last: b },
+            6 => Fact::Spoiled { node: a, handle: c, is_shared: d != 0 },
             7 => {
                 let space = if head & 1 << 8 != 0 { LockSpace::Flock } else { LockSpace::Record };
                 let kind = if head & 1 << 9 != 0 { LockKind::Write } else { LockKind::Read };
@@ -151,12 +188,22 @@ impl Fact {
                 Fact::Unreported { ino: a, report }
             }
             11 => Fact::Author { ino: a, session: b as u32, at: c },
-            12 => Fact::Barred { session: a as u32, at: b },
+            12 => Fact::Barred { session: a as u32, at: b, ino: Ino(c) },
             13 => Fact::Mapper { node: a, handle: b, process: c as u32 },
             20 => Fact::HiddenRoot,
             21 => Fact::Pinned(Cut(a as u32)),
+            22 => Fact::Holder { handle: a, program: Program(b) },
+            23 => Fact::LostLock { ino: Ino(a), handle: b, program: Program(c) },
+            24 => Fact::Seen(Seen { ino: Ino(a), generation: b, program: Program(c), is_replaced: d != 0 }),
+            25 => Fact::Witness { ino: Ino(a), generation: b, program: Program(c), at: Ticks(d) },
+            26 => Fact::Untold { process: a as u32, at: Ticks(b), ino: Ino(c) },
             _ => return None,
         })
+    }
+
+    /// Whether the fact describes a call that is not durable.
+    pub(crate) fn is_pending(self) -> bool {
+        matches!(self, Fact::Unsaved { .. } | Fact::Author { .. } | Fact::Seen(_))
     }
 }
 
@@ -288,7 +335,7 @@ impl Ledger {
         }
     }
 
-    /// The inodes with changes that are not durable. Each has its generation, if the kernel knows the inode.
+    /// The inodes of the calls that are not durable. Each has its generation, if the kernel knows the inode.
     pub fn unsaved(&self) -> BTreeMap<u64, Option<u64>> {
         let unsaved = |fact| if let Fact::Unsaved { ino } = fact { Some((ino, None)) } else { None };
         let mut inodes: BTreeMap<u64, Option<u64>> = self.facts().into_iter().filter_map(unsaved).collect();
@@ -368,7 +415,13 @@ mod tests {
             Fact::Unreported { ino: 1, report: Report { generation: Some(0), at_close: true, at_rename: false } },
             Fact::Unreported { ino: 1, report: Report { generation: None, at_close: false, at_rename: true } },
             Fact::Author { ino: 1, session: 2, at: 3 },
-            Fact::Barred { session: 1, at: 2 },
+            Fact::Barred { session: 1, at: 2, ino: Ino(3) },
+            Fact::Holder { handle: 1, program: Program(u64::MAX) },
+            Fact::Spoiled { node: 1, handle: 32, is_shared: true },
+            Fact::LostLock { ino: Ino(1), handle: 2, program: Program(3) },
+            Fact::Seen(Seen { ino: Ino(1), generation: 2, program: Program(3), is_replaced: true }),
+            Fact::Witness { ino: Ino(1), generation: 2, program: Program(3), at: Ticks(4) },
+            Fact::Untold { process: 1, at: Ticks(2), ino: Ino(3) },
             Fact::Mapper { node: 1, handle: 2, process: 3 },
             Fact::HiddenRoot,
             Fact::Pinned(Cut(7)),

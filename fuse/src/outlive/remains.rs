@@ -1,13 +1,12 @@
 //! Rebuilds a mount's tables from the ledger of the previous daemon, after a restart or a crash.
 //!
-//! In a crash, a file with unsaved changes has lost them. Its writers get `EIO` once, as on a node that was cut off. A program that
-//! also reads through its descriptor would get old data back, and a database would then damage its other files. So such a file is
-//! *spoiled*: its descriptors return `EIO` until programs close them, as after lost locks.
+//! A crash has lost the calls that the ledger shows as pending. The fence treats them as it does after a cut-off.
 //!
 //! Invariant: the ledger stays true after each step, because the new daemon can crash as well.
 
 use super::handover::Farewell;
 use super::ledger::{Fact, Known, Ledger};
+use crate::caller::{Thread, Ticks};
 use crate::kernel::resume::Greeting;
 use crate::requests::context::Context;
 use crate::requests::handles;
@@ -28,7 +27,6 @@ pub struct Remains {
     epoch: Epoch,
     facts: Vec<Fact>,
     unsaved: BTreeSet<u64>,
-    spoiled: BTreeSet<u64>,
 }
 
 fn files(facts: &[Fact]) -> impl Iterator<Item = (FileHandle, u64)> {
@@ -45,16 +43,13 @@ impl Remains {
         let facts = ledger.facts();
         let unsaved: BTreeSet<u64> =
             facts.iter().filter_map(|fact| if let Fact::Unsaved { ino } = fact { Some(*ino) } else { None }).collect();
-        let is_spoiled = |(handle, node): &(FileHandle, u64)| handles::reads_and_writes(*handle) && unsaved.contains(node);
-        let spoiled = files(&facts).filter(is_spoiled).map(|(_, node)| node).collect();
-        Ok(Remains { farewell: None, greeting, epoch: ledger.epoch(), facts, unsaved, spoiled })
+        Ok(Remains { farewell: None, greeting, epoch: ledger.epoch(), facts, unsaved })
     }
 
     /// Reads the ledger of a daemon that has made the changes of all programs durable.
     pub fn after_restart(ledger: &Ledger, farewell: Farewell) -> io::Result<Remains> {
-        // Background work, such as setting access times, continues during the pause. No program relies on it.
-        let is_pending = |fact: &Fact| matches!(fact, Fact::Unsaved { .. } | Fact::Author { .. });
-        ledger.facts().into_iter().filter(is_pending).for_each(|fact| ledger.erase(fact));
+        // An older daemon also notes background work, which continues during the pause. No program relies on it.
+        ledger.facts().into_iter().filter(|fact| fact.is_pending()).for_each(|fact| ledger.erase(fact));
         Ok(Remains { farewell: Some(farewell), ..Remains::read(ledger)? })
     }
 
@@ -89,9 +84,10 @@ impl Remains {
         })
     }
 
-    /// The open files whose descriptors return errors from now on, because they have lost data.
+    /// The files that were open for reading and writing, and have lost changes.
     pub fn spoiled(&self) -> impl Iterator<Item = ObjectId> {
-        self.spoiled.iter().copied().map(ObjectId::Inode)
+        let is_spoiled = |(handle, node): &(FileHandle, u64)| handles::reads_and_writes(*handle) && self.unsaved.contains(node);
+        files(&self.facts).filter(is_spoiled).map(|(_, node)| ObjectId::Inode(node))
     }
 
     fn locks(&self) -> impl Iterator<Item = Claim> {
@@ -103,12 +99,13 @@ impl Context {
     /// Takes over the remains. This node must have taken again all locks that it can get.
     pub(crate) fn revive(&self, mut remains: Remains) -> Greeting {
         let has_crashed = remains.is_of_crash();
+        let mut locked_files = Vec::new();
         match remains.farewell.take() {
             Some(Farewell { opened, removed, twins, locked }) => {
                 self.handles.restore(Some(opened), &remains.facts);
                 self.cache.revive(false, &removed);
                 self.twins.restore(twins);
-                remains.spoiled.extend(locked.into_iter().filter(|_| !self.has_inherited_locks()));
+                locked_files.extend(locked.into_iter().map(ObjectId::Inode).filter(|_| !self.has_inherited_locks()));
             }
             None => {
                 self.fs.restore_opens(remains.opens());
@@ -116,17 +113,19 @@ impl Context {
                 self.cache.revive(true, &[].into());
             }
         }
-        self.restore_losses(&remains.facts);
         self.fence.restore(&remains.facts);
+        self.restore_losses();
+        // A program that is younger than this daemon has started afresh.
+        self.fence.undo(&remains.facts, Thread(std::process::id()).started().filter(|at| at.0 > 0).unwrap_or_else(Ticks::now));
         let was_dead = has_crashed || !self.has_inherited_locks();
         if was_dead {
             self.fence.declared_dead();
         }
 
         let is_lost = |claim: &Claim| self.locks.as_ref().is_none_or(|locks| locks.holds(claim.target, claim.owner).is_none());
-        let lost = remains.locks().filter(|claim| was_dead && is_lost(claim));
-        let locked = lost.filter_map(|claim| self.identity.node_of(claim.target.object));
-        self.handles.lose_locks(locked.chain(remains.spoiled.iter().copied()));
+        let lost = Vec::from_iter(remains.locks().filter(|claim| was_dead && is_lost(claim)));
+        locked_files.extend(lost.iter().map(|claim| claim.target.object));
+        self.lose_locks(&locked_files, &lost);
         self.note_all_locks();
         // A grant during the pause of a restart can have changed a lock that the ledger has.
         let owners: BTreeSet<_> = remains.locks().map(|claim| (claim.target.object, claim.owner)).collect();
@@ -135,7 +134,7 @@ impl Context {
         remains.locks().filter(|claim| !held.contains(claim)).for_each(|claim| self.ledger.erase(Fact::Lock(claim)));
 
         self.fs.disk().inherit_losses(&remains.unsaved.iter().copied().map(ObjectId::Inode).collect::<Vec<_>>());
-        remains.unsaved.into_iter().for_each(|ino| self.ledger.erase(Fact::Unsaved { ino }));
+        remains.facts.iter().filter(|fact| fact.is_pending()).for_each(|fact| self.ledger.erase(*fact));
         if has_crashed {
             // The kernel keeps access lists until it gets an invalidation, and the crashed daemon has sent none.
             self.distrust();

@@ -37,6 +37,8 @@ const BUFFER_BYTES: usize = TRANSFER_MAX as usize + 8192;
 enum Kind {
     /// A second execution has the effect of one.
     Repeatable,
+    /// The kernel writes back a mapped page. That is repeatable, but the kernel never repeats it, and no program gets its error.
+    Page,
     /// It is repeatable, and often in flight for hours.
     LockWait,
     /// It is repeatable, and no thread waits for it. Without it, the file and its locks would stay forever.
@@ -72,8 +74,8 @@ impl Request {
             1 | 3 | 5 | 15 | 17 | 22 | 23 | 34 | 39 | 40 | 46 | 52 => Kind::Repeatable,
             // OPEN, FSYNC, OPENDIR, READDIR, RELEASEDIR, FSYNCDIR, GETLK, SETLK, READDIRPLUS, SYNCFS
             14 | 20 | 27 | 28 | 29 | 30 | 31 | 32 | 44 | 50 => Kind::Repeatable,
-            // The kernel writes back a mapped page (`FUSE_WRITE_CACHE`).
-            16 if word(60)? & 1 != 0 => Kind::Repeatable,
+            // WRITE with `FUSE_WRITE_CACHE`
+            16 if word(60)? & 1 != 0 => Kind::Page,
             16 => Kind::Write { handle: long(40)? },
             18 => Kind::Release,
             25 => Kind::Flush { handle: long(40)?, owner: long(56)? },
@@ -126,7 +128,7 @@ impl WaitingRoom {
             let was_received = request.number & RESENT != 0 && !unseen.contains(&request.identity());
             let is_risky = match request.kind {
                 Kind::Write { .. } | Kind::Change => true,
-                Kind::Repeatable => suspects.contains(&request.identity()),
+                Kind::Repeatable | Kind::Page => suspects.contains(&request.identity()),
                 Kind::Flush { .. } | Kind::Release | Kind::LockWait | Kind::Destroy => false,
             };
             if was_received && is_risky {
@@ -171,8 +173,11 @@ impl WaitingRoom {
     }
 
     fn refuse(&self, request: Request, error: Errno) {
-        if let Kind::Write { handle } = request.kind {
-            self.ledger.note(Fact::Failed { handle });
+        match request.kind {
+            Kind::Write { handle } => self.ledger.note(Fact::Failed { handle }),
+            // The next daemon spoils the file's handles, because other programs may share the page.
+            Kind::Page => self.ledger.note(Fact::Unsaved { ino: request.node }),
+            _ => {}
         }
         self.answer(request, Some(error));
     }

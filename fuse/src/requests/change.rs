@@ -64,6 +64,9 @@ impl Context {
     pub(crate) async fn set_attributes(&self, asked: AttributeChange<'_>) -> Option<Result<Attributes, FsError>> {
         let AttributeChange { caller, ino, handle, change, exact_times, checked } = asked;
         let (thread, node) = (caller.thread, self.ino(ino));
+        if let Err(error) = self.admit_to(Source::Thread(thread), node, change.size.is_some()).await {
+            return Some(Err(error));
+        }
         if change.size.is_some() && handle.is_some_and(|handle| self.handles.has_failed(handle)) && !thread.sets_size().await {
             // After a failed asynchronous write the kernel truncates the file, and would discard data that other nodes have written.
             return None;
@@ -73,7 +76,7 @@ impl Context {
             self.write_back(ino, thread.0).await;
         }
         let changing = change.size.and_then(|_| self.change(ino.0, thread.0, None));
-        let allowed = || !handle.is_some_and(|handle| self.handles.has_lost_locks(ino.0, handle));
+        let allowed = || !handle.is_some_and(|handle| self.fence.is_spoiled(ino.0, handle));
         let (is_privileged, is_in_group) = (|| permissions::keeps_set_ids(caller), |gid| permissions::acts_as_group(caller, gid));
         let terms =
             Terms { kill: change.size.is_some(), is_privileged: &is_privileged, is_in_group: &is_in_group, allowed: &allowed };
@@ -98,6 +101,9 @@ impl Context {
         if let Some(mut changing) = changing.filter(|_| result.is_ok()) {
             changing.reach(Reach::default());
         }
+        if change.size == Some(0) && result.is_ok() {
+            self.fence.losses().emptied(node);
+        }
         if matters.into_inner() && result.is_ok() {
             self.announce(ino).await;
         }
@@ -106,7 +112,7 @@ impl Context {
 
     /// Changes a file's data for a program. `body` makes the change on the terms that it gets, and returns what the change did.
     ///
-    /// - The change fails with `EIO` if this node has lost the locks of one of the files. That can happen while it waits for a
+    /// - The change fails with `EIO` if a loss has spoiled one of the handles. That can happen while it waits for a
     ///   token. The same holds if the fence refuses the change.
     /// - Until the reply, this node does not rely on the attributes that the kernel has cached.
     pub(crate) async fn modify<T>(
@@ -116,8 +122,8 @@ impl Context {
     ) -> Result<T, FsError> {
         let Change { caller, target, source, set_ids, append, stored, sync } = change;
         let (ino, handle) = target;
-        let has_lost_locks = |(ino, handle): (INodeNo, FileHandle)| self.handles.has_lost_locks(ino.0, handle);
-        let allowed = || !has_lost_locks(target) && !source.is_some_and(has_lost_locks);
+        let is_spoiled = |(ino, handle): (INodeNo, FileHandle)| self.fence.is_spoiled(ino.0, handle);
+        let allowed = || !is_spoiled(target) && !source.is_some_and(is_spoiled);
         let is_in_group = |gid| permissions::acts_as_group(caller, gid);
         let is_privileged = || set_ids == SetIds::Depend && permissions::keeps_set_ids(caller);
         let terms =
@@ -129,7 +135,7 @@ impl Context {
         };
         let mut changing = self.change(ino.0, caller.thread.0, append);
         let result = async {
-            self.admit(author, self.ino(ino)).await?;
+            self.admit_to(author, self.ino(ino), true).await?;
             let (value, reach) = body(terms).await?;
             if let Some(changing) = &mut changing {
                 changing.reach(reach);
@@ -144,7 +150,7 @@ impl Context {
             caller.thread.killed().await;
             self.is_stuck().await;
         };
-        let is_stopping = async { drop(self.lost_files.refuses_stores.subscribe().wait_for(|refuses| *refuses).await) };
+        let is_stopping = async { drop(self.refuses_stores.subscribe().wait_for(|refuses| *refuses).await) };
         let result = tokio::select! {
             biased;
             result = result => result,
@@ -153,6 +159,7 @@ impl Context {
         };
         match result {
             Err(FsError::Refused) if stored => self.drop_stores(self.ino(ino)),
+            Err(_) if stored && is_spoiled(target) => self.drop_stores(self.ino(ino)),
             // A flag of `chattr` forbids these stores. No acknowledged data is lost.
             Err(FsError::NotPermitted) if stored => self.hide_stores(self.ino(ino)),
             _ => {}

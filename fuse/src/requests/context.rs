@@ -6,7 +6,6 @@ use super::door::Door;
 use super::handles::{self, Handles};
 use super::linger::Linger;
 use super::lock_limit::LockLimit;
-use super::lost_files::LostFiles;
 use super::past::Ahead;
 use super::peer::{Peer, SiblingMounts};
 use super::rename_race::Renames;
@@ -14,6 +13,7 @@ use super::translate::Identity;
 use super::vanished::Vanished;
 use super::waits::Waits;
 use super::{publish, translate};
+use crate::caller::Actor;
 use crate::caller::loss_reports::Reports;
 use crate::fence::{Fence, Source};
 use crate::kernel::Lifetime;
@@ -24,7 +24,7 @@ use crate::kernel::notifier::Notifier;
 use crate::kernel::page_twins::Twins;
 use crate::kernel::resume::{Abilities, Greeting};
 use crate::outlive::Ledger;
-use crate::serve::EnableFlags;
+use crate::serve::{EnableFlags, OnLoss};
 use cluster::config::Cut;
 use fs::ops::Detail;
 use fs::{Attributes, DirEntry, FileSystem, FsError, Ino, MountId, acl};
@@ -85,9 +85,10 @@ pub(crate) struct Mount {
     pub(crate) vanished: Vanished,
     /// Which programs still need a report of lost data; shared by all mounts of the file system on this node.
     pub(crate) reports: Arc<Reports>,
-    /// Open files, and which of them have lost locks or data.
-    pub(crate) handles: Arc<Handles>,
-    pub(crate) lost_files: LostFiles,
+    pub(crate) on_loss: Arc<OnceLock<Box<OnLoss>>>,
+    pub(crate) handles: Handles,
+    /// Whether the mount refuses the mapped pages that would have to wait, because the daemon stops.
+    pub(crate) refuses_stores: watch::Sender<bool>,
     pub(crate) fence: Arc<Fence>,
     pub(crate) twins: Twins,
     /// The kernel allows shared mappings of files that bypass its page cache (`FUSE_DIRECT_IO_ALLOW_MMAP`).
@@ -122,7 +123,13 @@ impl Context {
     /// # Errors
     /// `Refused` if the source may change nothing.
     pub(crate) async fn admit(&self, source: Source, ino: Ino) -> Result<(), FsError> {
-        let author = self.fence.admit(source, ino).await?;
+        self.admit_to(source, ino, false).await
+    }
+
+    /// Like `admit`. With `contents`, the request changes the data or the size of the file.
+    pub(crate) async fn admit_to(&self, source: Source, ino: Ino, contents: bool) -> Result<(), FsError> {
+        self.fence.make_room(self.fs.disk()).await;
+        let author = self.fence.admit(source, ino, contents.then(|| self.cache.generation(ino.0).unwrap_or(0))).await?;
         self.fs.call().expect("only a request changes a mount for a program").set_author(author);
         Ok(())
     }
@@ -204,7 +211,7 @@ impl Context {
     /// The inode behind an open file. Checks the handle last, because a reuse of the number retires the handle first.
     pub(crate) fn file(&self, node: INodeNo, handle: FileHandle) -> Result<Ino, Errno> {
         let ino = self.ino(node);
-        if self.handles.has_lost_locks(node.0, handle) { Err(Errno::EIO) } else { Ok(ino) }
+        if self.fence.is_spoiled(node.0, handle) { Err(Errno::EIO) } else { Ok(ino) }
     }
 
     /// Lists a directory. If `unnoticed` is set, leaves the access time unchanged.
@@ -316,13 +323,22 @@ impl Context {
     }
 
     /// Prepares the reply about a file that a thread has opened.
-    pub(crate) fn opened(&self, thread: u32, attributes: &Attributes, flags: OpenFlags) -> (FileHandle, FopenFlags) {
+    pub(crate) fn opened(
+        &self,
+        thread: u32,
+        actor: &Actor,
+        attributes: &Attributes,
+        flags: OpenFlags,
+    ) -> (FileHandle, FopenFlags) {
         let (node, writes) = (self.identity.node(attributes.ino), flags.acc_mode() != OpenAccMode::O_RDONLY);
         let handle = self.handles.open(node, writes, flags.0);
+        self.fence.opened(attributes.ino, handle, actor);
         if handles::reads_and_writes(handle) && publish::looks_empty(attributes) {
             self.changed(attributes.ino.0);
         }
-        let direct = writes && !self.writes_pages(flags);
+        // A mapping through a spoiled handle would show the pages that this one reads in.
+        let avoids_pages = || self.fence.has_spoiled(node) && self.maps_direct.load(Ordering::Relaxed);
+        let direct = if writes { !self.writes_pages(flags) } else { avoids_pages() };
         let mut flags = FopenFlags::empty();
         if self.cache.keeps_pages(node, thread, attributes.data_version) {
             flags |= FopenFlags::FOPEN_KEEP_CACHE;

@@ -95,7 +95,7 @@ impl Fuse {
     }
 
     fn lock(&self, request: &Request, file: (INodeNo, FileHandle), owner: LockOwner, call: LockCall, reply: ReplyEmpty) {
-        if call.typ != nix::libc::F_UNLCK && self.0.handles.has_lost_locks(file.0.0, file.1) {
+        if call.typ != nix::libc::F_UNLCK && self.0.fence.is_spoiled(file.0.0, file.1) {
             return reply.error(Errno::EIO);
         }
         let (caller, id) = (self.rights(request), request.request_id());
@@ -203,9 +203,6 @@ impl fuser::Filesystem for Fuse {
         let _on_thread = self.0.fs.disk().calls().map(|calls| calls.on_thread());
         if !self.0.identity.is_root(ino) {
             self.0.cache.forget(ino.0, lookups);
-            if !self.0.cache.contains(ino.0) {
-                self.0.handles.forget(ino.0);
-            }
         }
     }
 
@@ -276,7 +273,7 @@ impl fuser::Filesystem for Fuse {
             ..SetAttributes::default()
         };
         let (caller, checked) = (self.rights(request), self.0.cache.checked_owner(ino.0));
-        operation!(self, request, SETATTR, changes(ino, reply), |cx, start, thread| {
+        operation!(self, request, SETATTR, |cx, start, thread| {
             let asked = AttributeChange { caller: &caller, ino, handle, change, exact_times, checked };
             match cx.set_attributes(asked).await {
                 Some(result) => cx.attributes_set(start, thread, result.map_err(|error| cx.vanished.note(thread, error)), reply),
@@ -384,8 +381,9 @@ impl fuser::Filesystem for Fuse {
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _kill: bool, reply: ReplyOpen) {
         operation!(self, request, OPEN, |cx, start, thread| {
             let Some(reply) = cx.serve_sync_command(thread, flags, reply).await else { return };
-            let result = cx.open_found(thread, cx.ino(ino), translate::open_flags(flags)).await;
-            match result.map(|attributes| cx.opened(thread, &attributes, flags)) {
+            let actor = cx.fence.actor(Thread(thread)).await;
+            let result = cx.open_found(thread, &actor, cx.ino(ino), translate::open_flags(flags)).await;
+            match result.map(|attributes| cx.opened(thread, &actor, &attributes, flags)) {
                 Ok((handle, flags)) => reply.opened(handle, flags),
                 Err(error) => reply.error(errno(&error)),
             }
@@ -407,13 +405,16 @@ impl fuser::Filesystem for Fuse {
         let (name, flags) = (name.as_bytes().to_vec(), OpenFlags(flags));
         operation!(self, request, CREATE, changes(parent, reply), |cx, start, thread| {
             let _changing = cx.change_name(parent, &name);
+            let actor = cx.fence.actor(Thread(thread)).await;
             let result = async {
                 let (made, how) = cx.make_file(&maker(owner, thread, umask), cx.ino(parent), &name, mode & 0o7777, flags).await?;
                 let made = cx.introduce(thread, Ok(made)).await?;
-                Ok((cx.open_found(thread, made.ino, translate::open_flags(flags)).await?, how))
+                Ok((cx.open_found(thread, &actor, made.ino, translate::open_flags(flags)).await?, how))
             };
             match result.await {
-                Ok((made, how)) => cx.created(Occasion::entry(start, thread, how, Some((parent, &name))), &made, flags, reply),
+                Ok((made, how)) => {
+                    cx.created(Occasion::entry(start, thread, how, Some((parent, &name))), &actor, &made, flags, reply);
+                }
                 Err(error) => reply.error(errno(&error)),
             }
         });
@@ -431,9 +432,10 @@ impl fuser::Filesystem for Fuse {
         reply: ReplyCreate,
     ) {
         operation!(self, request, TMPFILE, changes(parent, reply), |cx, start, thread| {
+            let (actor, flags) = (cx.fence.actor(Thread(thread)).await, OpenFlags(flags));
             let made = cx.fs.make_nameless(&maker(owner, thread, umask), cx.ino(parent), mode & 0o7777).await;
             match cx.introduce(thread, made).await {
-                Ok(made) => cx.created(Occasion::entry(start, thread, ReplyKind::Forced, None), &made, OpenFlags(flags), reply),
+                Ok(made) => cx.created(Occasion::entry(start, thread, ReplyKind::Forced, None), &actor, &made, flags, reply),
                 Err(error) => reply.error(errno(&error)),
             }
         });
@@ -460,7 +462,7 @@ impl fuser::Filesystem for Fuse {
                 false => cx.fs.read(node, offset, size).await,
             };
             match read {
-                Ok(_) if cx.handles.has_lost_locks(ino.0, handle) => reply.error(Errno::EIO),
+                Ok(_) if cx.fence.is_spoiled(ino.0, handle) => reply.error(Errno::EIO),
                 Ok(data) => {
                     if fills_pages {
                         cx.cache.record_pages(ino.0, thread, data.version());
@@ -579,12 +581,12 @@ impl fuser::Filesystem for Fuse {
         reply: ReplyEmpty,
     ) {
         operation!(self, request, RELEASE, OnKill::Continue, |cx, start, thread| {
+            cx.fence.released(ino.0, handle);
             let closing = cx.clone();
             let closed = cx.close_with(async move {
                 if let Some(unlocking) = closing.close_locks(ino, closing.handles.released(ino.0, handle).chain(owner)) {
                     unlocking.await;
                 }
-                closing.fence.released(ino.0, handle.0);
                 closing.twins.forget(ino.0, || closing.handles.may_be_mapped(ino.0));
                 if closing.handles.claim(handle) { closing.fs.close(closing.ino(ino)).await } else { Ok(()) }
             });
@@ -611,7 +613,7 @@ impl fuser::Filesystem for Fuse {
         _pid: u32,
         reply: ReplyLock,
     ) {
-        if self.0.handles.has_lost_locks(ino.0, handle) {
+        if self.0.fence.is_spoiled(ino.0, handle) {
             return reply.error(Errno::EIO);
         }
         let (first, last) = (start, end);
@@ -822,7 +824,7 @@ impl fuser::Filesystem for Fuse {
         _size: u32,
         reply: ReplyIoctl,
     ) {
-        if self.0.handles.has_lost_locks(ino.0, handle) {
+        if self.0.fence.is_spoiled(ino.0, handle) {
             return reply.error(Errno::EIO);
         }
         match Command::parse(command, data) {
@@ -844,7 +846,7 @@ impl fuser::Filesystem for Fuse {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        if self.0.handles.has_lost_locks(ino.0, handle) {
+        if self.0.fence.is_spoiled(ino.0, handle) {
             return reply.error(Errno::EIO);
         }
         let caller = self.rights(request);
@@ -866,7 +868,7 @@ impl fuser::Filesystem for Fuse {
 
     fn lseek(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
         operation!(self, request, LSEEK, |cx, start, thread| {
-            if cx.handles.has_lost_locks(ino.0, handle) {
+            if cx.fence.is_spoiled(ino.0, handle) {
                 return reply.error(Errno::EIO);
             }
             let found = cx.reading(ino, Some(handle), async |fs, node| {
@@ -897,7 +899,7 @@ impl fuser::Filesystem for Fuse {
         _flags: fuser::CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        if self.0.handles.has_lost_locks(from.0, from_handle) || self.0.handles.has_lost_locks(to.0, to_handle) {
+        if self.0.fence.is_spoiled(from.0, from_handle) || self.0.fence.is_spoiled(to.0, to_handle) {
             return reply.error(Errno::EIO);
         }
         let caller = self.rights(request);

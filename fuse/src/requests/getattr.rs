@@ -59,7 +59,7 @@ impl Context {
                 return Ok((Duration::ZERO, self.identity.attributes(&remains)));
             }
         };
-        if handle.is_some_and(|handle| self.handles.has_lost_locks(ino.0, handle)) {
+        if handle.is_some_and(|handle| self.fence.is_spoiled(ino.0, handle)) {
             return Err(Errno::EIO);
         }
         let is_ours = self.invalidator.recognise(thread);

@@ -1,28 +1,18 @@
-//! The state of open files by their handles: lost locks, lost data, locks taken through them, and failed writes.
-//!
-//! **Lost locks.** A node that was cut off has lost its locks, and other nodes may hold them by now. A process that keeps writing
-//! would damage what its lock protects. The kernel does not say which lock a request relies on. So every handle of such a file
-//! that was open returns `EIO` until it is closed.
-//!
-//! **Reused numbers.** The same happens to the handles of a file that is gone, before its number leads to another file (`reused`).
+//! The state of open files by their handles: the locks taken through them, and failed writes.
 //!
 //! **Locks of an open file** (`F_OFD_SETLK`) end with it, but the kernel does not report that: a RELEASE names an owner only for
 //! flock. A FLUSH always reports that a process closes a file, which ends the record locks of that process. So releasing a handle
 //! ends the locks of all owners that locked through it and that no FLUSH has named.
-//!
-//! **Lost data.** Lost write-behind data was acknowledged to the programs that have the file open for writing. Each of them must
-//! get the error from its own `fsync`, exactly once (`lost_files`). Handles that only read owe no report.
 //!
 //! **Failed writes.** When an asynchronous write fails, the kernel truncates the file to the size that it has cached. That is the
 //! wrong size if other nodes have written. So after a failure a size is set through the handle only if the thread is in a system
 //! call that sets one (`syscall`).
 //!
 //! Invariants:
-//! - A loss does not affect handles that are opened later.
 //! - No two open files of a mount have the same handle.
 //! - The ledger mirrors these tables.
 //!
-//! Excludes: the locks themselves (`sld::Locks`).
+//! Excludes: the locks themselves (`sld::Locks`), and the handles that a loss has spoiled (`fence`).
 
 use crate::outlive::ledger::{Fact, Ledger};
 use foldhash::{HashMap, HashSet};
@@ -30,6 +20,7 @@ use fuser::{FileHandle, LockOwner};
 use parking_lot::Mutex;
 use sld::Claim;
 use std::collections::BTreeSet;
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -47,6 +38,16 @@ const PER_CRASH: u64 = 1 << 40;
 /// Whether a handle was opened for writing. Such handles normally bypass the page cache.
 pub(crate) fn is_direct(handle: FileHandle) -> bool {
     handle.0 & DIRECT != 0
+}
+
+/// Handles are numbered in the order in which they were opened.
+pub(crate) fn number(handle: FileHandle) -> u64 {
+    handle.0 >> BITS
+}
+
+/// Whether a handle was opened for reading.
+pub(crate) fn reads(handle: FileHandle) -> bool {
+    !is_direct(handle) || reads_and_writes(handle)
 }
 
 /// Whether a handle was opened for reading and writing.
@@ -70,12 +71,8 @@ pub(crate) struct Handles {
     opened: AtomicU64,
     /// By handle: the kernel's inode number, until the file is closed.
     files: Mutex<HashMap<u64, u64>>,
-    /// The last handle that was opened before the newest loss of locks.
-    newest: AtomicU64,
-    /// By the kernel's inode number: the last handle that was opened before the inode's locks were lost. Only inodes that the
-    /// kernel has.
-    losses: Mutex<HashMap<u64, u64>>,
-    writers: Mutex<Writers>,
+    /// By the kernel's inode number: the handles that allow shared mappings.
+    mappable: Mutex<HashMap<u64, BTreeSet<u64>>>,
     /// By handle: the owners that took locks through it.
     owners: Mutex<HashMap<u64, BTreeSet<u64>>>,
     /// Handles through which a write has failed.
@@ -108,15 +105,6 @@ impl Drop for Writing<'_> {
     }
 }
 
-/// Handles that may write.
-#[derive(Debug, Default)]
-struct Writers {
-    /// By the kernel's inode number.
-    open: HashMap<u64, BTreeSet<u64>>,
-    /// Handles that still have to report a loss.
-    owed: BTreeSet<u64>,
-}
-
 impl Handles {
     pub(crate) fn new(ledger: Arc<Ledger>) -> Handles {
         Handles { ledger, ..Handles::default() }
@@ -135,9 +123,7 @@ impl Handles {
             match *fact {
                 Fact::Open { handle, node } => self.add(FileHandle(handle), node),
                 Fact::Owner { handle, owner } => self.locked(FileHandle(handle), LockOwner(owner)),
-                Fact::Owes { handle } => _ = self.writers.lock().owed.insert(handle),
                 Fact::Failed { handle } => _ = self.failed.lock().insert(handle),
-                Fact::LostLocks { node, last } => self.spoil([node].into_iter(), last),
                 _ => {}
             }
         }
@@ -157,37 +143,14 @@ impl Handles {
     fn add(&self, handle: FileHandle, ino: u64) {
         self.files.lock().insert(handle.0, ino);
         self.ledger.note(Fact::Open { handle: handle.0, node: ino });
-        if is_direct(handle) {
-            self.writers.lock().open.entry(ino).or_default().insert(handle.0);
+        if reads_and_writes(handle) {
+            self.mappable.lock().entry(ino).or_default().insert(handle.0);
         }
     }
 
     /// Whether programs may write to an inode through a mapping.
     pub(crate) fn may_be_mapped(&self, ino: u64) -> bool {
-        self.writers.lock().open.get(&ino).is_some_and(|open| open.iter().any(|handle| handle & MAPPABLE != 0))
-    }
-
-    /// Write-behind data of an inode is lost. Each handle that may write owes a report.
-    pub(crate) fn lose_data(&self, ino: u64) {
-        let writers = &mut *self.writers.lock();
-        for &handle in writers.open.get(&ino).into_iter().flatten() {
-            writers.owed.insert(handle);
-            self.ledger.note(Fact::Owes { handle });
-        }
-    }
-
-    /// Whether a handle still has to report a loss.
-    pub(crate) fn owes_report(&self, handle: FileHandle) -> bool {
-        self.writers.lock().owed.contains(&handle.0)
-    }
-
-    /// Like `owes_report`, for `fsync`. The caller must report the loss now.
-    pub(crate) fn report_loss(&self, handle: FileHandle) -> bool {
-        let owes = is_direct(handle) && self.writers.lock().owed.remove(&handle.0);
-        if owes {
-            self.ledger.erase(Fact::Owes { handle: handle.0 });
-        }
-        owes
+        self.mappable.lock().contains_key(&ino)
     }
 
     /// Hold this guard while something is written through a handle.
@@ -205,35 +168,9 @@ impl Handles {
         self.opened.load(Ordering::SeqCst)
     }
 
-    /// The handles of these inodes fail from now on, up to the one with the number `last`.
-    fn spoil(&self, inodes: impl Iterator<Item = u64>, last: u64) {
-        let mut losses = self.losses.lock();
-        self.newest.fetch_max(last, Ordering::SeqCst);
-        for node in inodes {
-            if losses.get(&node).is_none_or(|before| *before < last) {
-                self.ledger.note(Fact::LostLocks { node, last });
-                if let Some(last) = losses.insert(node, last) {
-                    self.ledger.erase(Fact::LostLocks { node, last });
-                }
-            }
-        }
-    }
-
-    /// An inode's handles up to the number `last` belong to a generation that is gone.
-    pub(crate) fn retire(&self, ino: u64, last: u64) {
-        if self.files.lock().iter().any(|(handle, node)| *node == ino && handle >> BITS <= last) {
-            self.spoil([ino].into_iter(), last);
-        }
-    }
-
-    /// This node has lost its locks on these inodes. Returns those that had locks, each with the process that took them.
-    pub(crate) fn lose_locks(&self, inodes: impl Iterator<Item = u64>) -> BTreeSet<(u64, u32)> {
-        let inodes: HashSet<u64> = inodes.collect();
-        self.spoil(inodes.iter().copied(), self.last_opened());
-        let mut noted = self.noted_locks.lock();
-        let lost = noted.extract_if(|(node, _), _| inodes.contains(node));
-        let lost = lost.flat_map(|((node, _), claims)| claims.into_iter().map(move |claim| (node, claim)));
-        lost.inspect(|(_, claim)| self.ledger.erase(Fact::Lock(*claim))).map(|(node, claim)| (node, claim.pid)).collect()
+    /// Forgets the locks on these inodes, and returns them. The ledger keeps them.
+    pub(crate) fn take_locks(&self, is_lost: impl Fn(u64) -> bool) -> Vec<Claim> {
+        self.noted_locks.lock().extract_if(|(node, _), _| is_lost(*node)).flat_map(|(_, claims)| claims).collect()
     }
 
     /// Makes the ledger show the locks that an owner holds on a file now.
@@ -247,32 +184,11 @@ impl Handles {
         }
     }
 
-    /// All owners that may hold locks, each with the kernel's number of the file.
-    pub(crate) fn lock_owners(&self) -> Vec<(u64, LockOwner)> {
+    /// All owners that may hold locks, each with the kernel's number of the file and with the handle.
+    pub(crate) fn lock_owners(&self) -> Vec<(u64, LockOwner, FileHandle)> {
         let (files, owners) = (self.files.lock(), self.owners.lock());
-        let by_file = owners.iter().filter_map(|(handle, owners)| Some((*files.get(handle)?, owners)));
-        by_file.flat_map(|(ino, owners)| owners.iter().map(move |owner| (ino, LockOwner(*owner)))).collect()
-    }
-
-    /// Whether a handle was open when locks on its file were lost, or belongs to a retired generation.
-    pub(crate) fn has_lost_locks(&self, ino: u64, handle: FileHandle) -> bool {
-        let number = handle.0 >> BITS;
-        // Almost always no locks were lost since the handle was opened, and the map need not be read.
-        number <= self.newest.load(Ordering::SeqCst) && self.losses.lock().get(&ino).is_some_and(|last| number <= *last)
-    }
-
-    /// Whether an inode may have handles that have lost their locks.
-    pub(crate) fn have_lost_locks(&self, ino: u64) -> bool {
-        self.newest.load(Ordering::SeqCst) > 0 && self.losses.lock().contains_key(&ino)
-    }
-
-    /// The kernel has forgotten an inode, so no handle of it is open.
-    pub(crate) fn forget(&self, ino: u64) {
-        if self.newest.load(Ordering::SeqCst) > 0
-            && let Some(last) = self.losses.lock().remove(&ino)
-        {
-            self.ledger.erase(Fact::LostLocks { node: ino, last });
-        }
+        let by_file = owners.iter().filter_map(|(handle, owners)| Some((*files.get(handle)?, owners, FileHandle(*handle))));
+        by_file.flat_map(|(ino, owners, handle)| owners.iter().map(move |owner| (ino, LockOwner(*owner), handle))).collect()
     }
 
     /// Records that an owner took a lock through a handle.
@@ -302,19 +218,15 @@ impl Handles {
 
     /// Releases a handle. Returns the owners whose locks end with it.
     pub(crate) fn released(&self, ino: u64, handle: FileHandle) -> impl Iterator<Item = LockOwner> + use<> {
-        if is_direct(handle) {
-            if self.failed.lock().remove(&handle.0) {
-                self.ledger.erase(Fact::Failed { handle: handle.0 });
-            }
-            let writers = &mut *self.writers.lock();
-            if writers.owed.remove(&handle.0) {
-                self.ledger.erase(Fact::Owes { handle: handle.0 });
-            }
-            if let Some(open) = writers.open.get_mut(&ino) {
-                open.remove(&handle.0);
-                if open.is_empty() {
-                    writers.open.remove(&ino);
-                }
+        if is_direct(handle) && self.failed.lock().remove(&handle.0) {
+            self.ledger.erase(Fact::Failed { handle: handle.0 });
+        }
+        if reads_and_writes(handle)
+            && let Entry::Occupied(mut open) = self.mappable.lock().entry(ino)
+        {
+            open.get_mut().remove(&handle.0);
+            if open.get().is_empty() {
+                open.remove();
             }
         }
         let owners = self.owners.lock().remove(&handle.0).unwrap_or_default();
@@ -328,35 +240,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_earlier_handles_report_a_loss() {
+    fn a_handle_keeps_its_flags() {
         let handles = Handles::default();
         let (before, other) = (handles.open(7, true, 0), handles.open(7, false, nix::libc::O_SYNC));
         assert!(is_direct(before) && !is_direct(other) && !is_synchronous(before) && is_synchronous(other));
         assert!(!is_unnoticed(other) && is_unnoticed(handles.open(7, false, nix::libc::O_NOATIME)));
-        assert!(!handles.has_lost_locks(7, before));
-        handles.lose_locks([7].into_iter());
-        let after = handles.open(7, true, 0);
-        assert!(handles.has_lost_locks(7, before) && handles.has_lost_locks(7, other));
-        assert!(handles.have_lost_locks(7) && !handles.have_lost_locks(8));
-        assert!(!handles.has_lost_locks(8, before) && !handles.has_lost_locks(7, after));
-        handles.lose_locks([7, 8].into_iter());
-        assert!(handles.has_lost_locks(7, after));
-        handles.forget(7);
-        assert!(!handles.has_lost_locks(7, before));
-    }
-
-    #[test]
-    fn handles_of_a_retired_generation_fail() {
-        let handles = Handles::default();
-        let (old, other) = (handles.open(7, true, 0), handles.open(8, true, 0));
-        let last = handles.last_opened();
-        let (new, alone) = (handles.open(7, true, 0), handles.open(9, true, 0));
-        [7, 9].into_iter().for_each(|ino| handles.retire(ino, last));
-        assert!(handles.has_lost_locks(7, old) && !handles.has_lost_locks(7, new) && !handles.has_lost_locks(8, other));
-        assert!(!handles.has_lost_locks(9, alone) && !handles.have_lost_locks(9));
-        handles.lose_locks([7].into_iter());
-        handles.retire(7, last);
-        assert!(handles.has_lost_locks(7, new), "a late retirement undoes no loss");
+        assert!(!reads(before) && reads(other) && reads(handles.open(7, true, nix::libc::O_RDWR)));
     }
 
     #[test]
@@ -367,24 +256,6 @@ mod tests {
         drop(handles.released(7, both));
         assert!(!handles.may_be_mapped(7));
         drop(handles.released(7, writer));
-    }
-
-    #[test]
-    fn each_writer_gets_one_loss_report() {
-        let handles = Handles::default();
-        let (one, two, reader, other) =
-            (handles.open(7, true, 0), handles.open(7, true, 0), handles.open(7, false, 0), handles.open(8, true, 0));
-        (0..2).for_each(|_| handles.lose_data(7));
-        assert!(handles.owes_report(one) && !handles.owes_report(reader));
-        let later = handles.open(7, true, 0);
-        let sent = |handle| handles.report_loss(handle);
-        assert_eq!([reader, one, one, later, other, two, two].map(sent), [false, true, false, false, false, true, false]);
-        handles.lose_data(7);
-        drop(handles.released(7, one));
-        assert_eq!([one, two, later].map(sent), [false, true, true]);
-        [two, later, reader].into_iter().for_each(|handle| drop(handles.released(7, handle)));
-        handles.lose_data(7);
-        assert!(handles.writers.lock().open.len() == 1 && handles.writers.lock().owed.is_empty());
     }
 
     #[test]

@@ -2,16 +2,22 @@
 //!
 //! Record locks (`fcntl`) and flock are two separate spaces.
 //!
+//! The kernel does not say which lock a request relies on, and a program may never use its lock file again. So a lost lock spoils
+//! all handles of its file, and bars its program (`fence`).
+//!
 //! Any signal ends a wait for a lock. The kernel restarts the call if the signal's handler has `SA_RESTART`.
 
 use super::context::Context;
 use crate::caller::{Rights, Thread};
+use crate::fence::{self, Lost, LostLock};
+use crate::outlive::ledger::Fact;
 use fs::Ino;
 use fuser::{Errno, FileHandle, INodeNo, LockOwner, ReplyLock, RequestId};
 use nix::libc::{F_RDLCK, F_UNLCK, F_WRLCK};
-use sld::ObjectId;
 use sld::calls::{Cause, waiting_for};
 use sld::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
+use sld::{Claim, ObjectId};
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
@@ -95,6 +101,7 @@ impl Context {
             self.note_locks(node, owner, Some(caller));
         }
         let Some(kind) = kind else { return Ok(()) };
+        let program = self.fence.actor(thread).await.program;
         let wait = match waits {
             false => Wait::No,
             // No deadlock check, as on other file systems: any process can release such a lock, so a cycle of waits may still resolve.
@@ -121,6 +128,7 @@ impl Context {
             Ok(_) => return Err(Errno::EAGAIN),
             Err(_) => return Err(Errno::EIO),
         }
+        self.fence.losses().hold(handle.0, program);
         self.handles.locked(handle, owner);
         self.note_locks(node, owner, Some(caller));
         if self.fs.has_new_name(Ino(node.0)) {
@@ -147,7 +155,25 @@ impl Context {
 
     /// Notes the locks that this daemon has taken over from the previous one.
     pub(crate) fn note_all_locks(&self) {
-        self.handles.lock_owners().into_iter().for_each(|(node, owner)| self.note_locks(INodeNo(node), owner, None));
+        self.handles.lock_owners().into_iter().for_each(|(node, owner, _)| self.note_locks(INodeNo(node), owner, None));
+    }
+
+    /// This node has lost its locks on these objects. `inherited` are those that a previous daemon has noted.
+    pub(crate) fn lose_locks(&self, objects: &[ObjectId], inherited: &[Claim]) {
+        let files = BTreeSet::from_iter(fence::inodes(objects));
+        let mut claims = self.handles.take_locks(|node| files.contains(&Ino(node)));
+        claims.extend(inherited);
+        let pids = BTreeMap::from_iter(claims.iter().map(|claim| ((claim.target.object, claim.owner), claim.pid)));
+        let held = self.handles.lock_owners().into_iter().filter_map(|(node, owner, handle)| {
+            Some((handle, LostLock::new(Ino(node), *pids.get(&(ObjectId::Inode(node), owner.0))?)))
+        });
+        let held = Vec::from_iter(held);
+        self.fence.lose_locks(&files, &held);
+        let lost = BTreeSet::from_iter(held.into_iter().map(|(_, lock)| lock));
+        if let Some(report) = self.on_loss.get().filter(|_| !lost.is_empty()) {
+            report(Lost::Locks(lost.into_iter().collect()));
+        }
+        claims.into_iter().for_each(|claim| self.ledger.erase(Fact::Lock(claim)));
     }
 
     /// Drops outdated pages after a thread acquires a lock, because it will read the previous holder's writes. Loads from a

@@ -1,10 +1,13 @@
 //! The news that a mount gets from its disk, and from the file system's other mounts on this node.
 
 use super::context::Context;
+use crate::caller::Ticks;
+use crate::outlive::ledger::Fact;
 use cluster::BoxFuture;
 use fs::{Attributes, Ino, MountId};
 use parking_lot::Mutex;
 use sld::Mode;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -16,10 +19,10 @@ pub(crate) trait Peer: Send + Sync {
     fn revoked(&self, ino: u64, keep: Option<Mode>) -> Duration;
     /// Attributes of an inode changed on this node, and no reply carries them.
     fn changed(&self, ino: u64);
-    /// Write-behind data of an inode is lost.
-    fn lost(&self, ino: u64);
-    /// An administrator has acknowledged all losses.
-    fn acknowledged(&self);
+    /// The disk drops the calls with these facts of `Pending`. It holds its lock.
+    fn undone(&self, facts: &[Fact]);
+    /// Write-behind data of these inodes is lost.
+    fn lost(&self, files: &BTreeSet<Ino>);
     /// See [`MountHandle::fetch_stores`].
     fn fetch_stores(&self) -> BoxFuture<'_, ()>;
     /// From now on, the mount refuses the mapped pages that would have to wait.
@@ -66,13 +69,13 @@ impl Peer for Context {
         }
     }
 
-    fn lost(&self, ino: u64) {
-        self.twins.lose(self.identity.node(fs::Ino(ino)));
-        self.note_loss(Ino(ino));
+    fn undone(&self, facts: &[Fact]) {
+        self.fence.undo(facts, Ticks::now()).into_iter().for_each(|ino| self.hide_stores(ino));
     }
 
-    fn acknowledged(&self) {
-        self.lost_files.acknowledge();
+    fn lost(&self, files: &BTreeSet<Ino>) {
+        files.iter().for_each(|ino| self.twins.lose(self.identity.node(*ino)));
+        self.note_losses(files);
     }
 
     fn fetch_stores(&self) -> BoxFuture<'_, ()> {
@@ -80,7 +83,7 @@ impl Peer for Context {
     }
 
     fn refuse_stores(&self) {
-        self.lost_files.refuses_stores.send_replace(true);
+        self.refuses_stores.send_replace(true);
     }
 
     fn removed(&self, attributes: &Attributes) {

@@ -5,6 +5,7 @@
 
 use super::context::Context;
 use super::translate::errno;
+use crate::caller::Actor;
 use crate::kernel::cached::{Answer, Moment, ReplyKind};
 use crate::kernel::found::Found;
 use crate::kernel::names::{LIFETIME_MAX, Target};
@@ -74,8 +75,8 @@ impl Context {
         if may_fill && self.cache.has_pages(node) {
             shown.blocks = 1;
         }
-        // A reader whose handle has lost its locks must get an error. A rename that restarts must be seen.
-        let must_ask = may_fill || self.handles.have_lost_locks(node) || is_directory && self.renames.watch(node);
+        // A reader whose handle is spoiled must get an error. A rename that restarts must be seen.
+        let must_ask = may_fill || self.fence.has_spoiled(node) || is_directory && self.renames.watch(node);
         let answer = Answer {
             thread,
             generation,
@@ -146,10 +147,17 @@ impl Context {
     }
 
     /// Answers a request that has created a file and opened it.
-    pub(crate) fn created(&self, occasion: Occasion<'_>, attributes: &Attributes, flags: OpenFlags, reply: ReplyCreate) {
+    pub(crate) fn created(
+        &self,
+        occasion: Occasion<'_>,
+        actor: &Actor,
+        attributes: &Attributes,
+        flags: OpenFlags,
+        reply: ReplyCreate,
+    ) {
         let Published { attributes: shown, lifetime, name_lifetime } = self.publish_made(occasion, attributes);
         // Thread 0 stands for none. The caller has not processed this reply yet.
-        let (handle, flags) = self.opened(0, attributes, flags);
+        let (handle, flags) = self.opened(0, actor, attributes, flags);
         reply.created_with_ttls(&lifetime, &name_lifetime, &shown, Generation(attributes.generation), handle, flags);
     }
 

@@ -3,7 +3,7 @@
 //! A request names an inode only by its number. The kernel drops the old inode when it processes the reply with the new one. Until
 //! then, requests for both generations would look the same. So the daemon keeps expecting the old generation during two steps:
 //!
-//! 1. It bars the handles that are open, as after lost locks.
+//! 1. It spoils the handles that are open, as after lost locks.
 //! 2. One of its threads makes the kernel mark the old inode as bad, and waits for the calls that hold its lock (`Probe::retire`).
 //!    This covers working directories and `O_PATH` descriptors, which have no handle.
 //!
@@ -46,7 +46,7 @@ impl Context {
                 return Err(FsError::Stale);
             }
             if self.fs.is_open(ino) {
-                self.handles.retire(ino.0, opened);
+                self.fence.retire(ino, opened);
             }
             if !self.invalidator.recognise(thread) {
                 let _ = tokio::time::timeout(RETIRE_MAX, self.invalidator.retire(ino.0, other)).await;

@@ -6,7 +6,6 @@ use fs::ops::data::{Allocate, Seek};
 use fs::{Attributes, FileKind, FsError, Ino, NewNode, SetTime, Time};
 use fuser::{Errno, FileAttr, FileType, INodeNo, TimeOrNow};
 use nix::libc;
-use sld::ObjectId;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -52,11 +51,6 @@ impl Identity {
     pub(crate) fn entry(&self, shown: FileAttr, ino: Ino, lifetime: Duration) -> (FileAttr, Duration) {
         let ino = INodeNo(self.node(ino));
         (FileAttr { ino, ..shown }, if ino == shown.ino { lifetime } else { Duration::ZERO })
-    }
-
-    /// The kernel's number of an object, if that is an inode.
-    pub(crate) fn node_of(&self, object: ObjectId) -> Option<u64> {
-        if let ObjectId::Inode(ino) = object { Some(self.node(Ino(ino))) } else { None }
     }
 
     pub(crate) fn attributes(&self, a: &Attributes) -> FileAttr {

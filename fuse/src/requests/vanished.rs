@@ -10,7 +10,7 @@
 //! Excludes: operations on open files, calls by file handle, and threads of the kernel. They get `ESTALE` each time.
 
 use super::context::Context;
-use crate::caller::Thread;
+use crate::caller::{Actor, Thread};
 use crate::kernel::cached::ReplyKind;
 use fs::{Attributes, Caller, FileKind, FsError, Ino, NewNode, OpenFlags};
 use nix::libc;
@@ -111,9 +111,13 @@ impl Context {
 
     /// Opens a file that a call has found. In the retry it still exists (`find`). So only a call that refers to a file by its
     /// handle gets a second `ESTALE`. File servers rely on that.
-    pub(crate) async fn open_found(&self, thread: u32, ino: Ino, flags: OpenFlags) -> Result<Attributes, FsError> {
+    pub(crate) async fn open_found(&self, thread: u32, actor: &Actor, ino: Ino, flags: OpenFlags) -> Result<Attributes, FsError> {
         let opened = self.fs.open(ino, flags).await.map_err(|error| self.vanished.note(thread, error))?;
         self.vanished.forget(thread);
+        if flags.read && !self.fence.may_read(actor, ino, opened.generation).await {
+            self.fs.close(ino).await?;
+            return Err(FsError::Refused);
+        }
         Ok(opened)
     }
 

@@ -56,19 +56,22 @@ impl Server {
         }
     }
 
-    /// The programs that may not change a mount, because a loss has undone a call of their session. Reads all of `/proc` if there
-    /// are any.
+    /// The processes whose calls a mount would refuse because of a loss. Reads all of `/proc` if there are any.
     pub fn barred(&self) -> Vec<BarredProgram> {
         let mut all: Vec<BarredProgram> = self.mounts.fences().iter().flat_map(|fence| fence.barred()).collect();
         all.sort();
-        all.dedup();
+        all.dedup_by(|next, kept| {
+            let is_same = (next.pid, next.reason) == (kept.pid, kept.reason);
+            kept.was_refused |= is_same && next.was_refused;
+            is_same
+        });
         all
     }
 
-    /// Lets all programs change the mounts again, and close their files. `fsync` still reports the losses.
+    /// Lets all programs change the mounts and open all files again. Spoiled descriptors still fail, and `fsync` still reports
+    /// the losses.
     pub fn lift_bars(&self) {
-        self.mounts.each(|peer| peer.acknowledged());
-        self.mounts.fences().iter().for_each(|fence| fence.lift_bars());
+        self.mounts.fences().iter().for_each(|fence| fence.acknowledge());
     }
 
     /// Sets when reads change access times, for all mounts.

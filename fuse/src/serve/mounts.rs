@@ -1,8 +1,9 @@
 //! Makes the state of a new mount, and joins it to the other mounts of its file system.
 
 use super::{OnLoss, ServeOptions};
+use crate::HiddenRoot;
 use crate::caller::loss_reports::Reports;
-use crate::fence::{Fence, Lost, LostLock};
+use crate::fence::{Fence, Pending};
 use crate::kernel::cached::KernelCache;
 use crate::kernel::invalidate::Invalidator;
 use crate::kernel::notifier::Notifier;
@@ -13,8 +14,7 @@ use crate::requests::handles::Handles;
 use crate::requests::lock_limit::LockLimit;
 use crate::requests::peer::{Peer, Peers, SiblingMounts};
 use crate::requests::translate::Identity;
-use crate::{HiddenRoot, Ledger};
-use fs::{FileSystem, Ino, MountId};
+use fs::{FileSystem, MountId};
 use parking_lot::Mutex;
 use sld::{Locks, Notices, ObjectId};
 use std::io;
@@ -28,10 +28,10 @@ use tokio::sync::watch;
 #[derive(Default)]
 pub(super) struct Mounts {
     pub(super) peers: Arc<Peers>,
-    pub(super) ledgers: Mutex<Vec<Weak<Ledger>>>,
+    pub(super) pending: Arc<Mutex<Pending>>,
     fences: Mutex<Vec<Weak<Fence>>>,
     made: AtomicU64,
-    pub(super) losses: OnceLock<Box<OnLoss>>,
+    pub(super) losses: Arc<OnceLock<Box<OnLoss>>>,
     pub(super) reports: Arc<Reports>,
     handles_notices: AtomicBool,
 }
@@ -50,15 +50,10 @@ impl Mounts {
         let (root, runtime) = (identity.root_node(), Handle::current());
         let invalidator = Invalidator::new(fuse.try_clone()?, &cache, &door, options.directory, root, runtime.clone())?;
         let siblings = SiblingMounts::join(&self.peers);
-        let handles = Arc::new(Handles::new(options.ledger.clone()));
-        if let Some((locks, _)) = &options.locks {
-            self.follow_locks(locks, &handles, identity.clone());
-        }
         if let Some(notices) = &options.notices {
             self.handle_notices(notices, fs);
         }
-        self.add_ledger(&options.ledger);
-        let fence = Arc::new(Fence::new(&options.ledger));
+        let fence = Arc::new(Fence::new(&options.ledger, &self.pending));
         self.fences.lock().push(Arc::downgrade(&fence));
         let mount = Arc::new(Mount {
             id: MountId(self.made.fetch_add(1, Ordering::Relaxed)),
@@ -67,9 +62,10 @@ impl Mounts {
             linger: Default::default(),
             waits: Arc::default(),
             abilities: OnceLock::new(),
+            handles: Handles::new(options.ledger.clone()),
             ledger: options.ledger,
-            handles,
-            lost_files: Default::default(),
+            on_loss: self.losses.clone(),
+            refuses_stores: watch::Sender::default(),
             fence,
             twins: Twins::new(),
             maps_direct: AtomicBool::new(false),
@@ -96,23 +92,15 @@ impl Mounts {
         });
         let cx = Arc::new(Context { fs: FileSystem::clone(fs), mount });
         self.peers.add(Arc::<Context>::downgrade(&cx));
+        cx.locks.iter().for_each(|locks| Self::follow_locks(locks, Arc::downgrade(&cx)));
         Ok(cx)
     }
 
-    /// From now on a mount's handles hear of the locks that this node loses.
-    fn follow_locks(self: &Arc<Self>, locks: &Arc<Locks>, handles: &Arc<Handles>, identity: Identity) {
-        let (mounts, handles) = (Arc::downgrade(self), Arc::downgrade(handles));
-        locks.on_lost(Box::new(move |objects| {
-            let Some(handles) = handles.upgrade() else { return false };
-            if !objects.is_empty() {
-                let lost = handles.lose_locks(objects.iter().filter_map(|object| identity.node_of(*object)));
-                let lost = lost.into_iter().map(|(node, pid)| LostLock::new(Ino(node), pid));
-                let lost = Vec::from_iter(lost);
-                if let Some(mounts) = mounts.upgrade().filter(|_| !lost.is_empty()) {
-                    mounts.losses.get().inspect(|report| report(Lost::Locks(lost)));
-                }
-            }
-            true
+    /// From now on a mount hears of the locks that this node loses.
+    fn follow_locks(locks: &Arc<Locks>, mount: Weak<Context>) {
+        locks.on_lost(Box::new(move |objects| match objects {
+            [] => mount.strong_count() > 0,
+            _ => mount.upgrade().inspect(|mount| mount.lose_locks(objects, &[])).is_some(),
         }));
     }
 
@@ -139,12 +127,6 @@ impl Mounts {
                 }
             }))
         }));
-    }
-
-    fn add_ledger(&self, ledger: &Arc<Ledger>) {
-        let mut ledgers = self.ledgers.lock();
-        ledgers.retain(|ledger| ledger.strong_count() > 0);
-        ledgers.push(Arc::downgrade(ledger));
     }
 
     pub(super) fn fences(&self) -> Vec<Arc<Fence>> {

@@ -6,17 +6,11 @@
 //!   mount as a revocation.
 
 use super::Mounts;
-use crate::fence::Lost;
-use crate::outlive::ledger::Fact;
+use crate::fence::{Lost, inodes};
 use fs::{Call, Ino};
 use sld::{CommitMark, Mode, ObjectId, Upcalls};
 use std::any::Any;
-use std::sync::Weak;
 use std::time::Duration;
-
-fn inodes(objects: &[ObjectId]) -> impl Iterator<Item = Ino> {
-    objects.iter().filter_map(|object| if let ObjectId::Inode(ino) = object { Some(Ino(*ino)) } else { None })
-}
 
 impl Upcalls for Mounts {
     fn revoked(&self, object: ObjectId, keep: Option<Mode>) -> Duration {
@@ -37,12 +31,8 @@ impl Upcalls for Mounts {
     }
 
     fn unsaved(&self, object: ObjectId, is_unsaved: bool) {
-        let ObjectId::Inode(ino) = object else { return };
-        for ledger in self.ledgers.lock().iter().filter_map(Weak::upgrade) {
-            if is_unsaved { ledger.note(Fact::Unsaved { ino }) } else { ledger.erase(Fact::Unsaved { ino }) }
-        }
-        if !is_unsaved {
-            self.fences().iter().for_each(|fence| fence.saved(Ino(ino)));
+        if let (ObjectId::Inode(ino), false) = (object, is_unsaved) {
+            self.pending.lock().saved(Ino(ino), CommitMark::ALL);
         }
     }
 
@@ -55,14 +45,18 @@ impl Upcalls for Mounts {
     }
 
     fn undone(&self, objects: &[ObjectId]) {
-        let fences = self.fences();
-        inodes(objects).for_each(|ino| fences.iter().for_each(|fence| fence.undone(ino)));
+        let peers = self.peers.except(None);
+        let mut pending = self.pending.lock();
+        let facts = Vec::from_iter(inodes(objects).flat_map(|ino| pending.facts(ino)));
+        peers.iter().for_each(|peer| peer.undone(&facts));
+        inodes(objects).for_each(|ino| pending.saved(ino, CommitMark::ALL));
     }
 
     fn lost(&self, objects: &[ObjectId]) {
         let files = Vec::from_iter(inodes(objects));
         self.reports.lose();
-        self.each(|peer| files.iter().for_each(|ino| peer.lost(ino.0)));
+        let set = files.iter().copied().collect();
+        self.each(|peer| peer.lost(&set));
         if let Some(report) = self.losses.get() {
             report(Lost::Data(files));
         }

@@ -135,10 +135,12 @@ impl Drop for Worker {
 /// - `count FILE TIMES KIND`: TIMES times, locks the file, increments the number in it, and unlocks it.
 /// - `read FILE`, `write FILE TEXT`, `stat FILE`, `sync FILE`, `remove FILE`.
 /// - `store FILE TEXT`: stores into a shared mapping, which stays until the worker ends.
-/// - `close FILE`: closes another descriptor of the file. `reopen FILE [reading]`: replaces the descriptor.
+/// - `close FILE`: closes another descriptor of the file. `reopen FILE [reading|writing]`: replaces the descriptor.
 /// - Through the descriptor: `chmod FILE MODE`, `chown FILE ID`, `chgrp FILE ID`, `times FILE SECONDS`, `now FILE`,
 ///   `setxattr FILE NAME HEX`, `truncate FILE LEN`, `allocate FILE LEN`, `punch FILE LEN`, `copy FILE FILE LEN`.
 pub fn work(files: &[std::path::PathBuf]) -> io::Result<()> {
+    // A loss bars a whole session, and each worker stands for a program of its own.
+    let _ = nix::unistd::setsid();
     let mut open: Vec<File> = files.iter().map(|f| open(f, true, 0)).collect::<Result<_, _>>()?;
     let mut out = io::stdout();
     writeln!(out, "ready")?;
@@ -257,7 +259,7 @@ fn obey(words: &[&str], paths: &[std::path::PathBuf], open_files: &mut [File]) -
             Ok("ok".into())
         }
         "reopen" => {
-            open_files[at] = open(&paths[at], word(2) != "reading", 0)?;
+            open_files[at] = File::options().read(word(2) != "writing").write(word(2) != "reading").open(&paths[at])?;
             Ok("ok".into())
         }
         "count" => {

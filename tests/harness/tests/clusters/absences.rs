@@ -217,11 +217,13 @@ fn syncfs_reports_a_loss_to_each_process() {
     write_synced(&held, b"durable");
     // Use separate processes. This one starts others, which close its files, and that would wait for the daemon.
     let [mut closing, mut syncing] = [(); 2].map(|()| Worker::start(Path::new(env!("CARGO_BIN_EXE_locks")), &[&held]));
+    assert_eq!([closing.ask("reopen 0 writing"), syncing.ask("reopen 0 writing")], [ok(), ok()]);
     assert_eq!(closing.ask("write 0 perhaps"), ok());
     // These files are written and closed, but not on the disks when the others continue without this node.
     (0..8).for_each(|i| fs::write(mount.join(format!("lossy-{i}")), "perhaps").expect("the write succeeds"));
     pause_at_once(&cluster, 3);
     cluster.wait_status(1, "a node is gone", Duration::from_secs(20), |s| s["can_lose_node"]["level"] != "ok");
+    sh(&cluster.mount(1), "ls; cat held");
     cluster.verb("resume", &[3]);
     cluster.wait_healthy();
     assert!(!cluster.mount(1).join("lossy-0").exists(), "nothing was lost");

@@ -1,9 +1,10 @@
 //! Daemons that crash while programs use their mounts. `PULSAR_CRASHES` sets the number of crashes under load.
 
 use crate::common::*;
-use crate::fences::crash_at_once;
+use crate::fences::{crash_at_once, worker};
 use crate::handover::{cluster, contents, locked, open};
 use harness::cluster::{RealCluster, clock, sh, within};
+use harness::locker::ok;
 use nix::libc;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -51,7 +52,11 @@ fn files_and_locks_survive_a_crash() {
     let (mount, other) = (cluster.mount(1), cluster.mount(2));
     sh(&mount, "mkdir d; touch d/a d/b; echo old | tee read > reread; echo kept > removed");
     let [read, mut removed] = ["read", "removed"].map(|name| open(&mount.join(name)));
-    let [mut kept, mut visited] = ["kept", "visited"].map(|name| locked(&mount.join(name)));
+    let mut kept = locked(&mount.join("kept"));
+    // The loss of this lock bars its program.
+    sh(&mount, "touch visited");
+    let mut visited = worker(&mount.join("visited"));
+    assert_eq!(visited.ask("flock 0 ex"), ok());
     let listing = fs::read_dir(mount.join("d")).expect("a directory");
     sh(&mount, "rm removed");
     // The new daemon must give its holder all that it has inherited.
@@ -68,7 +73,7 @@ fn files_and_locks_survive_a_crash() {
     pulsar(&cluster, 2, &["gc", "start"]);
     assert_eq!(contents(&removed).expect("the removed file"), b"kept\nnewtwo");
     assert_eq!(listing.flatten().count(), 2);
-    assert_eq!(errno(visited.write(b"unprotected")), Some(libc::EIO), "another node has held this lock");
+    assert_eq!(visited.ask("write 0 unprotected"), Err(libc::EIO), "another node has held this lock");
     kept.write_all(b"still locked").expect("a write");
     sh(&other, "! flock -n kept true");
     drop(kept);
@@ -94,7 +99,7 @@ fn files_and_locks_survive_a_crash() {
 }
 
 /// semantics.md: "Only `fsync` clears the report of a loss."
-/// semantics.md: "A descriptor that is open for reading and writing returns `EIO` until you close it."
+/// semantics.md: "A descriptor that could read the file returns `EIO` until you close it, and its mappings raise `SIGBUS`."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_crash_reports_what_it_loses() {

@@ -18,10 +18,10 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 /// A shell in a process session of its own. It runs in the cluster's directory.
-struct Session(Child, BufReader<ChildStdout>);
+pub(crate) struct Session(Child, BufReader<ChildStdout>);
 
 impl Session {
-    fn start(cluster: &RealCluster) -> Session {
+    pub(crate) fn start(cluster: &RealCluster) -> Session {
         let mut shell = Command::new("setsid");
         let mut shell =
             shell.arg("sh").current_dir(cluster.dir()).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("sh");
@@ -30,7 +30,7 @@ impl Session {
     }
 
     /// Runs commands. Returns their messages if they fail.
-    fn run(&mut self, line: &str) -> Result<(), String> {
+    pub(crate) fn run(&mut self, line: &str) -> Result<(), String> {
         writeln!(self.0.stdin.as_ref().expect("a pipe"), "{{ {line}; }} 2>&1; echo status $?").expect("the shell reads");
         let mut text = String::new();
         while !text.contains("status ") {
@@ -39,7 +39,7 @@ impl Session {
         if text.ends_with("status 0\n") { Ok(()) } else { Err(text) }
     }
 
-    fn is_refused(&mut self, line: &str) -> bool {
+    pub(crate) fn is_refused(&mut self, line: &str) -> bool {
         self.run(&format!("LC_ALL=C {line}")).is_err_and(|text| text.contains("Input/output error"))
     }
 }
@@ -72,11 +72,11 @@ pub(crate) fn pause_at_once(cluster: &RealCluster, node: usize) {
     kill(daemon(cluster, node), Signal::SIGSTOP).expect("the daemon runs");
 }
 
-fn worker(path: &Path) -> Worker {
+pub(crate) fn worker(path: &Path) -> Worker {
     Worker::start(Path::new(env!("CARGO_BIN_EXE_locks")), &[path])
 }
 
-/// semantics.md: "All programs of that process session get `EIO` for each further change on the mount."
+/// semantics.md: "All processes of that session get `EIO` for each change."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_crash_bars_the_sessions_it_undoes() {
@@ -185,7 +185,7 @@ fn a_returning_node_overwrites_nothing() {
     let mut logger = Session::start(&cluster);
     assert_eq!(logger.run(&format!("echo lost >>n2/log && kill -STOP {}", daemon(&cluster, 2))), Ok(()));
     cluster.verb("cut", &[2]);
-    sh(&near, "echo new | dd of=mapped conv=notrunc,fsync; echo new | dd of=written conv=notrunc,fsync");
+    sh(&near, "echo new | dd of=mapped conv=notrunc,fsync; echo new | dd of=written conv=notrunc,fsync; cat log");
     // The daemon receives the write, and is frozen again when the programs die.
     cluster.verb("resume", &[2]);
     writer.tell("write 0 bad");
@@ -200,6 +200,7 @@ fn a_returning_node_overwrites_nothing() {
     for mount in [&near, &far] {
         assert_eq!(sh(mount, "cat written mapped kept log"), "new\nnew\nyes\nold\n");
     }
+    assert!(logger.is_refused("cat n2/log"), "it would miss its own line");
     assert!(logger.is_refused("mkdir n2/more"));
     cluster.wait_status(2, "the dropped page is a loss", SOON, |_| pulsar(&cluster, 2, &["losses"]).contains("/mapped"));
 }
@@ -220,6 +221,46 @@ fn a_crash_drops_pages_of_killed_programs() {
     assert!(mapper.kill().is_ok());
     assert_eq!(survivor.ask("sync 0"), ok());
     assert_eq!(sh(&cluster.mount(2), "cat mapped kept"), "new\nyes\n");
+}
+
+/// A mail arrives as Maildir prescribes, and an editor saves by rename. Only the clean-up of these calls is not durable.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_crash_after_fsync_raises_no_alarm() {
+    let Some(cluster) = cluster() else { return };
+    let mut agent = Session::start(&cluster);
+    assert_eq!(agent.run("cd n1 && mkdir tmp new cur && echo old >text && sync tmp new cur text ."), Ok(()));
+    let deliver = "echo mail >tmp/1 && sync tmp/1 && ln tmp/1 new/1 && sync new && rm tmp/1 && sync tmp";
+    let save = "echo new >draft && sync draft && mv draft text && sync .";
+    assert_eq!(agent.run(&format!("{deliver} && {save} && kill -9 {}", daemon(&cluster, 1))), Ok(()));
+    cluster.start(&[1]);
+    assert_eq!(agent.run("mv new/1 cur/1 && sync cur/1 text && grep -q mail cur/1 && grep -q new text"), Ok(()));
+    assert_eq!(pulsar(&cluster, 1, &["losses"]), "no losses\n");
+}
+
+/// One crash takes a closed file's data from a script, the lock of a job, and a page that two programs share.
+///
+/// semantics.md: "No program silently sees a file go back."
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn no_program_continues_on_lost_state() {
+    let Some(cluster) = cluster() else { return };
+    sh(&cluster.mount(1), "echo old | tee counter mapped > lock; sync counter mapped lock");
+    let [mut script, mut job] = [(); 2].map(|()| Session::start(&cluster));
+    let [mut killed, mut survivor] = [(); 2].map(|()| worker(&cluster.mount(1).join("mapped")));
+    assert_eq!([survivor.ask("store 0 old"), survivor.ask("sync 0"), killed.ask("store 0 bad")], [ok(), ok(), ok()]);
+    assert_eq!(job.run("exec 9<n1/lock && flock 9"), Ok(()));
+    assert_eq!(script.run(&format!("echo new >>n1/counter && kill -9 {}", daemon(&cluster, 1))), Ok(()));
+    assert!(killed.kill().is_ok());
+    sh(&cluster.mount(2), "flock -w 60 lock true");
+    cluster.start(&[1]);
+    assert!(script.is_refused("cat n1/counter"));
+    assert_eq!(sh(&cluster.mount(1), "cat counter"), "old\n", "this session has never seen more");
+    assert!(job.is_refused("mkdir n1/result"));
+    assert_eq!(job.run("exec 9<&- && mkdir n1/result"), Ok(()));
+    soon("the survivor's error", || survivor.ask("read 0") == Err(libc::EIO));
+    drop(survivor);
+    assert_eq!(sh(&cluster.mount(1), "cat mapped"), "old\n");
 }
 
 /// semantics.md: "No descriptor and no working directory ever reaches the new file."

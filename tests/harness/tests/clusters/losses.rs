@@ -173,6 +173,7 @@ fn a_frozen_node_records_its_loss() {
     let daemon = "daemon=$(cut -d' ' -f1 state/n1/data/pulsard.pid)";
     sh(cluster.dir(), &format!("{daemon}; echo old > n1/secret; sync n1/secret; echo new >> n1/secret; kill -STOP $daemon"));
     cluster.wait_status(2, "the first node is down", SOON, |status| status["nodes"][0]["up"] == false);
+    assert_eq!(sh(cluster.dir(), "cat n2/secret"), "old\n");
     cluster.verb("resume", &[1]);
     wait_for_path(&cluster, 3);
     assert_eq!(causes(&cluster, 2), ["cut_off"]);

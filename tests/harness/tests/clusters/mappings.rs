@@ -290,7 +290,9 @@ fn lost_stores_can_be_repeated() {
     cluster.verb("resume", &[3]);
     cluster.wait_healthy();
     assert_eq!(map.sync().expect_err("it was lost").raw_os_error(), Some(libc::EIO));
+    drop(map);
     crate::common::pulsar(&cluster, 3, &["losses", "ack"]);
+    let mut map = Mapping::new(&open(), PAGE, true).expect("mmap succeeds");
     map.store(3, b"lost").expect("a store");
     map.store(50, b"new").expect("a store");
     map.sync().expect("msync");

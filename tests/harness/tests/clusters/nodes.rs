@@ -256,7 +256,7 @@ fn a_dead_node_loses_only_its_locks() {
     }
 }
 
-/// semantics.md: "A node that is cut off loses its locks. Descriptors that had such a file open there then return `EIO`."
+/// semantics.md: "All descriptors of that file on this node return `EIO`."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_cut_off_node_loses_its_locks() {
@@ -291,6 +291,7 @@ fn a_cut_off_node_loses_its_locks() {
         assert_eq!(waiter.answer(SOON), Some(ok()), "{kind}: the lock of a node that is cut off\n{}", cluster.logs());
         assert_eq!(waiter.ask("write 0 yours"), ok());
     }
+    sh(&cluster.mount(1), "flock -w 60 shared true");
     // The former holder still relies on its lock. Its writes must not arrive now, and must return an error.
     for (kind, _, holder, _) in &mut all {
         holder.tell("write 0 mine-again");

@@ -1,0 +1,183 @@
+//! Groups processes into programs. The processes of a program share memory, pipes and descriptors, so each may know what another
+//! one has read or written.
+//!
+//! | a process | belongs to |
+//! |---|---|
+//! | in a service or a container | its control group |
+//! | that has only forked, and then made a session, as those of PostgreSQL do | the session of its parent |
+//! | anywhere else, also in a login | its session |
+//!
+//! Invariant: a thread that [`Actors`] has seen recently costs one system call.
+
+use super::{SessionId, Thread, Ticks};
+use foldhash::HashMap;
+use linux::procfs::{self, Stat, Status};
+use parking_lot::Mutex;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+/// How long a request waits for a look into `/proc`. The process there may in turn wait for the request.
+pub(crate) const LOOK_MAX: Duration = Duration::from_secs(1);
+/// Maximum number of threads whose next calls need no look into `/proc`.
+const THREADS_MAX: usize = 4096;
+
+/// The id of a session, or a hash of the path of a control group. The ledger stores it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Program(pub(crate) u64);
+
+impl Program {
+    /// Stands for kernel threads, and for processes that the daemon cannot see.
+    pub(crate) const UNKNOWN: Program = Program(0);
+    const GROUP: u64 = 1 << 63;
+
+    /// `None` for a login or a terminal. Their users start one program after the other there.
+    fn of_group(path: &str) -> Option<Program> {
+        let is_login = path.starts_with("/user.slice/") && path.rsplit_once('.').is_some_and(|(_, kind)| kind == "scope");
+        // FNV-1a, because all versions must get the same hash.
+        let hash = path.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
+        (!is_login).then_some(Program(hash | Program::GROUP))
+    }
+
+    fn is_group(self) -> bool {
+        self.0 & Program::GROUP != 0
+    }
+
+    /// The program of the same kind as this one that a process belongs to.
+    fn counterpart(self, process: Thread) -> Option<Program> {
+        match self.is_group() {
+            true => process.control_group().as_deref().and_then(Program::of_group),
+            false => process.session().map(Program::from),
+        }
+    }
+}
+
+impl From<SessionId> for Program {
+    fn from(session: SessionId) -> Program {
+        Program(session.0.into())
+    }
+}
+
+/// The thread behind a call. The default one cannot be seen.
+#[derive(Debug, Default)]
+pub(crate) struct Actor {
+    pub(crate) process: u32,
+    pub(crate) session: Option<SessionId>,
+    pub(crate) program: Program,
+    /// See [`Thread::control_group`].
+    pub(crate) control_group: Option<String>,
+}
+
+impl Actor {
+    /// Its program and its session. Older daemons knew only the session.
+    pub(crate) fn programs(&self) -> impl Iterator<Item = Program> + use<> {
+        self.session.map(|session| [self.program, session.into()]).into_iter().flatten()
+    }
+}
+
+/// The threads that have called recently.
+#[derive(Debug, Default)]
+pub(crate) struct Actors(Mutex<HashMap<u32, Arc<Actor>>>);
+
+impl Actors {
+    pub(crate) async fn of(&self, thread: Thread) -> Arc<Actor> {
+        static UNSEEN: LazyLock<Arc<Actor>> = LazyLock::new(Arc::default);
+        let Some(session) = thread.session() else { return UNSEEN.clone() };
+        if let Some(actor) = self.0.lock().get(&thread.0).filter(|actor| actor.session == Some(session)) {
+            return actor.clone();
+        }
+        // The box keeps the futures of all requests small.
+        let actor = Arc::new(Box::pin(inspect(thread, session)).await);
+        let mut actors = self.0.lock();
+        if actors.len() >= THREADS_MAX {
+            actors.clear();
+        }
+        actors.insert(thread.0, actor.clone());
+        actor
+    }
+
+    /// Call this regularly, because the kernel reuses ids, and processes can change their control group.
+    pub(crate) fn forget(&self) {
+        self.0.lock().clear();
+    }
+}
+
+async fn inspect(thread: Thread, session: SessionId) -> Actor {
+    let (status, control_group) = (Status::of(thread.0), thread.control_group());
+    let number = |name| status.as_ref().and_then(|status| status.number(name, 0));
+    let (process, parent) = (number("Tgid").unwrap_or(thread.0), Thread(number("PPid").unwrap_or(0)));
+    let mut program = control_group.as_deref().and_then(Program::of_group);
+    if program.is_none() && process == session.0 && procfs::name(process) == procfs::name(parent.0) {
+        let is_fork = tokio::task::spawn_blocking(move || Stat::of(process).is_some_and(|stat| stat.has_only_forked));
+        if !matches!(tokio::time::timeout(LOOK_MAX, is_fork).await, Ok(Ok(false))) {
+            program = parent.session().map(Program::from);
+        }
+    }
+    Actor { process, session: Some(session), program: program.unwrap_or(session.into()), control_group }
+}
+
+/// The processes of the programs. It reads `/proc` at the first question.
+#[derive(Debug, Default)]
+pub(crate) struct Census {
+    sessions: Option<HashMap<Program, Vec<Thread>>>,
+    groups: Option<HashMap<Program, Vec<Thread>>>,
+    /// `/proc` could not be read, so any program may still run.
+    pub(crate) has_failed: bool,
+}
+
+impl Census {
+    pub(crate) fn members(&mut self, program: Program) -> &[Thread] {
+        let known = if program.is_group() { &mut self.groups } else { &mut self.sessions };
+        let all = known.get_or_insert_with(|| {
+            let (mut all, processes) = (HashMap::<_, Vec<_>>::default(), procfs::processes());
+            self.has_failed |= processes.is_none();
+            for process in processes.into_iter().flatten().map(Thread) {
+                program.counterpart(process).into_iter().for_each(|found| all.entry(found).or_default().push(process));
+            }
+            all
+        });
+        all.get(&program).map_or(&[], Vec::as_slice)
+    }
+
+    /// `None` if a program has ended. This can wait for the mount.
+    pub(crate) fn elder(&mut self, program: Program) -> Option<Elder> {
+        let elder = |process: &Thread| {
+            let started = process.started()?;
+            // No session gets the id of one that has processes. So only a leader can show that a session is new.
+            let since = if program.is_group() || program.0 == u64::from(process.0) { started } else { Ticks(0) };
+            Some(Elder { process: *process, started, since })
+        };
+        let members = self.members(program).iter().filter_map(elder);
+        if program.is_group() { members.min_by_key(|elder| elder.since) } else { members.max_by_key(|elder| elder.since) }
+    }
+}
+
+/// The process that shows since when a program runs. A service that has restarted has its old control group, but no old process.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Elder {
+    process: Thread,
+    started: Ticks,
+    pub(crate) since: Ticks,
+}
+
+impl Elder {
+    /// Much cheaper than a new census. This can wait for the mount.
+    pub(crate) fn is_still_in(&self, program: Program) -> bool {
+        self.process.started() == Some(self.started) && program.counterpart(self.process) == Some(program)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_login_is_no_program() {
+        let logins = ["/user.slice/user-7.slice/session-3.scope", "/user.slice/user-7.slice/user@7.service/app.slice/vte.scope"];
+        assert_eq!(logins.map(Program::of_group), [None, None]);
+        let others =
+            ["/system.slice/a.service", "/system.slice/docker-1.scope", "/user.slice/user@7.service/a.service", "/box/1"];
+        let programs = std::collections::BTreeSet::from_iter(others.into_iter().filter_map(Program::of_group));
+        assert!(programs.len() == others.len() && programs.iter().all(|program| program.is_group()));
+        assert_eq!(Program::of_group("a"), Some(Program(0xaf63_dc4c_8601_ec8c)), "the next daemon reads this number");
+    }
+}

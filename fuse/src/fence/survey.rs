@@ -1,0 +1,77 @@
+//! Compares the table of losses with the processes that run.
+
+use super::losses::Subject;
+use super::{BarredProgram, Fence};
+use crate::caller::{Census, Elder, Fate, LOOK_MAX, Program, Thread, Ticks};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The kernel sends the release of a handle only after `close` has returned. It arrives within this time.
+const RELEASE_TIME: Duration = Duration::from_millis(10);
+
+/// The processes that the last survey has found.
+pub(super) type Elders = BTreeMap<Program, Elder>;
+
+impl Fence {
+    /// Call this before a refusal, because its reason may just have ended.
+    pub(super) async fn look(self: &Arc<Self>) {
+        tokio::time::sleep(RELEASE_TIME).await;
+        let _ = tokio::time::timeout(LOOK_MAX, self.survey()).await;
+    }
+
+    /// Ends the bars whose time is over, and forgets the programs that have ended.
+    pub(super) async fn survey(self: &Arc<Self>) {
+        let (fence, mut elders) = (self.clone(), self.elders.clone().lock_owned().await);
+        let _ = tokio::task::spawn_blocking(move || fence.survey_at(Ticks::now(), &mut elders)).await;
+    }
+
+    /// Can wait for the mount.
+    pub(super) fn survey_at(&self, now: Ticks, elders: &mut Elders) {
+        let (expired, subjects) = {
+            let losses = self.losses();
+            (losses.expired(now), losses.subjects())
+        };
+        // One census can miss a process that forks and exits.
+        let [mut census, mut second] = [Census::default(), Census::default()];
+        let (known, mut since) = (std::mem::take(elders), BTreeMap::new());
+        for (subject, _) in subjects.into_keys() {
+            let started = match subject {
+                Subject::Process(process) => Thread(process).started(),
+                Subject::Program(program) => {
+                    let elder = known.get(&program).copied().filter(|elder| elder.is_still_in(program));
+                    let elder = elder.or_else(|| census.elder(program)).or_else(|| second.elder(program));
+                    elders.extend(elder.map(|elder| (program, elder)));
+                    elder.map(|elder| elder.since)
+                }
+            };
+            since.insert(subject, started);
+        }
+        for session in expired {
+            let members = census.members(session.into()).iter().filter_map(|process| Some((process.0, process.started()?)));
+            let members = Vec::from_iter(members);
+            if !census.has_failed {
+                self.losses().expire(session, &members);
+            }
+        }
+        if !census.has_failed && !second.has_failed {
+            self.losses().tidy(&since, now);
+        }
+    }
+
+    /// The processes whose calls the mount would refuse.
+    pub(crate) fn barred(&self) -> Vec<BarredProgram> {
+        let (subjects, mut census, mut all) = (self.losses().subjects(), Census::default(), Vec::new());
+        for ((subject, reason), (ino, was_refused)) in subjects {
+            let members = match subject {
+                Subject::Process(process) => vec![Thread(process)],
+                Subject::Program(program) => census.members(program).to_vec(),
+            };
+            all.extend(members.into_iter().filter(|process| process.fate() != Fate::Gone).filter_map(|process| {
+                let (session, name, control_group) = (process.session()?.0, process.program()?, process.control_group());
+                Some(BarredProgram { session, pid: process.0, name, control_group, reason, ino, was_refused })
+            }));
+        }
+        all
+    }
+}
