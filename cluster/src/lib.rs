@@ -11,6 +11,7 @@
 pub mod buffer;
 pub mod calls;
 pub mod config;
+pub mod gauge;
 pub mod ids;
 pub mod link;
 pub mod node;

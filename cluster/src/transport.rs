@@ -10,6 +10,7 @@
 //! Excludes: the meaning of messages.
 
 use crate::VecMap;
+use crate::gauge::Rates;
 use crate::ids::{Incarnation, NodeId};
 use crate::roll::Roll;
 use bytes::Bytes;
@@ -153,6 +154,11 @@ pub trait Transport: Send + Sync + 'static {
 
     /// The peers whose paths have a fault now. A transport that does not probe its peers knows of none.
     fn path_faults(&self) -> VecMap<NodeId, PathFault> {
+        VecMap::new()
+    }
+
+    /// The loss and the traffic on the paths to the peers. It may leave out idle paths without loss.
+    fn path_rates(&self) -> VecMap<NodeId, Rates> {
         VecMap::new()
     }
 

@@ -1,6 +1,7 @@
 //! The simulated network: sessions, delays, partitions and crashes.
 
 use super::{Gate, Rng};
+use crate::gauge::{PacketLoss, Rates};
 use crate::ids::{Incarnation, NodeId};
 use crate::roll::Roll;
 use crate::transport::{Channel, MESSAGE_BYTES_MAX, Message, PathFault, Peer, PeerWatcher, Receipt, Receiver, Transport};
@@ -15,6 +16,8 @@ use tokio::sync::Notify;
 
 /// How long a peer's answer to a probe counts, in nanoseconds. The probes themselves are not simulated.
 const ANSWER_NS: u64 = 1_100_000_000;
+/// How much later a lost packet arrives, in nanoseconds.
+const RESEND_NS: u64 = 30_000_000;
 
 /// The behaviour of the simulated network.
 #[derive(Clone, Debug)]
@@ -85,6 +88,7 @@ struct NetState {
     silent: VecSet<NodeId>,
     pairs: VecMap<(NodeId, NodeId), Pair>,
     cuts: VecSet<(NodeId, NodeId)>,
+    losses: VecMap<(NodeId, NodeId), PacketLoss>,
     held: VecMap<(NodeId, NodeId), Vec<Flight>>,
     queued: VecMap<(NodeId, NodeId), usize>,
     last: BTreeMap<(NodeId, NodeId, Channel), u64>,
@@ -205,6 +209,7 @@ impl SimNet {
                 silent: VecSet::new(),
                 pairs: VecMap::new(),
                 cuts: VecSet::new(),
+                losses: VecMap::new(),
                 held: VecMap::new(),
                 queued: VecMap::new(),
                 last: BTreeMap::new(),
@@ -345,8 +350,15 @@ impl SimNet {
         self.shared.wake.notify_one();
     }
 
-    /// Heals every cut.
+    /// Makes one direction of a link lose packets. Its messages arrive later, and the sender knows the rate at once.
+    pub fn lose(&self, from: NodeId, to: NodeId, loss: PacketLoss) {
+        assert!(loss.0 < 100, "a link that loses everything is cut");
+        self.shared.state.lock().losses.insert((from, to), loss);
+    }
+
+    /// Heals every cut, and ends all loss of packets.
     pub fn heal_all(&self) {
+        self.shared.state.lock().losses.clear();
         let cuts: BTreeSet<_> = self.shared.state.lock().cuts.iter().map(|(a, b)| ordered(*a, *b)).collect();
         for (a, b) in cuts {
             self.heal(a, b);
@@ -464,7 +476,10 @@ impl NetState {
 
     fn launch(&mut self, flight: Flight, now: u64) {
         let key = (flight.from, flight.to, flight.channel);
-        let delay = if flight.from == flight.to { 0 } else { self.delay() };
+        let mut delay = if flight.from == flight.to { 0 } else { self.delay() };
+        while self.losses.get(&(flight.from, flight.to)).is_some_and(|loss| self.rng.percent(loss.0.into())) {
+            delay += RESEND_NS;
+        }
         let last = self.last.entry(key).or_default();
         let sending = (flight.message.len() as u64 * 1_000_000_000).checked_div(self.options.bytes_per_s).unwrap_or(0);
         let time = (now + delay).max(*last) + sending;
@@ -711,6 +726,12 @@ impl Transport for SimEndpoint {
             own.answers = answers;
         }
         silent
+    }
+
+    fn path_rates(&self) -> VecMap<NodeId, Rates> {
+        let state = self.net.state.lock();
+        let own = state.losses.iter().filter(|((from, _), _)| *from == self.node);
+        own.map(|((_, to), loss)| (*to, Rates { loss: *loss, kb_per_s: 0 })).collect()
     }
 
     fn watch(&self, watcher: Arc<dyn PeerWatcher>) {

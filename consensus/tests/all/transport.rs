@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use cluster::Timing;
+use cluster::gauge::PacketLoss;
 use cluster::shell::transport::{QuicOptions, QuicTransport, TlsIdentity, key_of};
 use cluster::transport::{PathFault, PeerWatcher};
 use cluster::{Channel, Epoch, Incarnation, Message, NodeId, Peer, PeerAddr, Receiver, Roll, Transport, VecMap};
@@ -393,6 +394,15 @@ async fn until_fault(node: &Node, peer: u32, fault: Option<PathFault>) {
 
 /// Puts a relay before `inside` that forwards UDP packets up to the size in `limit`. Returns its TCP socket.
 async fn behind_firewall(outside: &Node, inside: &mut Node, limit: Arc<AtomicUsize>) -> tokio::net::TcpListener {
+    behind_relay(outside, inside, move |len, _| len <= limit.load(Ordering::Relaxed)).await
+}
+
+/// `passes` gets the size of each packet, and whether it goes to `inside`.
+async fn behind_relay(
+    outside: &Node,
+    inside: &mut Node,
+    mut passes: impl FnMut(usize, bool) -> bool + Send + 'static,
+) -> tokio::net::TcpListener {
     let tcp = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let udp = tokio::net::UdpSocket::bind(tcp.local_addr().unwrap()).await.unwrap();
     inside.addr.addr = tcp.local_addr().unwrap().to_string();
@@ -400,7 +410,7 @@ async fn behind_firewall(outside: &Node, inside: &mut Node, limit: Arc<AtomicUsi
     tokio::spawn(async move {
         let mut packet = vec![0; 1 << 16];
         while let Ok((len, from)) = udp.recv_from(&mut packet).await {
-            if len <= limit.load(Ordering::Relaxed) {
+            if passes(len, from != inside) {
                 udp.send_to(&packet[..len], if from == inside { outside } else { inside }).await.unwrap();
             }
         }
@@ -418,6 +428,27 @@ async fn probes_notice_dropped_large_packets() {
     until_fault(&a, 2, Some(PathFault::Silent)).await;
     limit.store(usize::MAX, Ordering::Relaxed);
     until_fault(&a, 2, None).await;
+}
+
+/// Like a bad cable, the relay spares small packets.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_sender_measures_lost_packets() {
+    let (a, mut b, percent) = (start(1).await, start(2).await, Arc::new(AtomicUsize::new(0)));
+    let (mut rng, dropped) = (cluster::testing::Rng::new(1), percent.clone());
+    let passes = move |len, is_inward: bool| !(is_inward && len > 500 && rng.percent(dropped.load(Ordering::Relaxed) as u64));
+    let _tcp = behind_relay(&a, &mut b, passes).await;
+    introduce(&[&a, &b]);
+    until_fault(&a, 2, None).await;
+    let loss = |node: &Node| node.transport.path_rates().into_values().map(|rates| rates.loss).max().unwrap_or_default();
+    for (now, expected) in [(45, PacketLoss::SEVERE..PacketLoss(60)), (0, PacketLoss(0)..PacketLoss::HIGH)] {
+        percent.store(now, Ordering::Relaxed);
+        let began = tokio::time::Instant::now();
+        while !expected.contains(&loss(&a)) {
+            assert!(began.elapsed() < Duration::from_secs(40), "the rate is {} instead of {now}", loss(&a));
+            assert!(loss(&b) < PacketLoss::NOTABLE, "the other direction is well");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -10,7 +10,7 @@
 
 use super::bulk::Bulk;
 use super::frame::{Hello, encode};
-use super::{Shared, channel_index, started};
+use super::{Line, Shared, channel_index, started};
 use crate::ids::NodeId;
 use crate::shell::meters;
 use crate::transport::{Channel, Message, Peer, Receipt};
@@ -48,6 +48,8 @@ pub(super) struct Link {
     overflowed: AtomicBool,
     /// Grows while a slow network takes the parts of a batch.
     pub(super) strides: AtomicU64,
+    /// The bytes that streams have taken since `measure` last looked.
+    pub(super) written: AtomicU64,
 }
 
 impl Link {
@@ -156,7 +158,7 @@ pub(super) async fn run(shared: Weak<Shared>, node: NodeId, channel: Channel, li
         }
         pause = if link.is_empty() { (pause * 2).min(TELL_AFTER_MAX) } else { TELL_AFTER };
         let Some(connecting) = shared.upgrade().filter(|shared| shared.has_peer(node)) else { return };
-        let result = connecting.connect(node, channel).await;
+        let result = connecting.connect(node, Line::of(channel)).await;
         drop(connecting);
         let (why, connection) = match result {
             Ok(connection) => (session(&shared, &connection, (node, channel), tcp, &link, losses).await, Some(connection)),
@@ -294,7 +296,8 @@ async fn session(
             continue;
         }
         let _sending = meters::SEND.begin();
-        meters::SEND.moved(chunks.iter().map(bytes::Bytes::len).sum());
+        let bytes = chunks.iter().map(bytes::Bytes::len).sum();
+        meters::SEND.moved(bytes);
         tokio::select! {
             biased;
             e = connection.closed() => return io::Error::other(e),
@@ -302,6 +305,7 @@ async fn session(
                 return e;
             },
         }
+        link.written.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }
 

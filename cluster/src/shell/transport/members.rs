@@ -9,10 +9,9 @@
 //! - Nodes that joined with an earlier release register their keys when they start. Until then, other nodes accept them only with
 //!   a certificate from the old authority.
 
-use super::{Shared, probe, tls};
+use super::{Line, Shared, probe, tls};
 use crate::ids::NodeId;
 use crate::roll::{Roll, Standing};
-use crate::transport::Channel;
 use rustls_pki_types::CertificateDer;
 use std::io;
 use std::sync::{Arc, Weak};
@@ -139,7 +138,7 @@ impl Shared {
     }
 
     async fn roll_of(&self, peer: NodeId) -> io::Result<Roll> {
-        let connection = self.connect(peer, Channel::Membership).await?;
+        let connection = self.connect(peer, Line::Membership).await?;
         let (mut send, mut recv) = connection.open_bi().await?;
         send.write_all(&self.me.0.to_le_bytes()).await?;
         send.finish()?;

@@ -15,6 +15,7 @@
 mod bulk;
 pub(crate) mod frame;
 mod link;
+mod measure;
 mod members;
 mod probe;
 mod sessions;
@@ -25,6 +26,7 @@ mod tls;
 
 pub use tls::{ALPN_JOIN, ALPN_MEMBER, TlsIdentity, guest_config, is_certificate_of, key_of, node_name};
 
+use crate::gauge::Rates;
 use crate::ids::{Incarnation, NodeId};
 use crate::roll::{PeerAddr, Roll};
 use crate::timing::Timing;
@@ -93,8 +95,24 @@ struct PeerState {
     path: Arc<probe::Path>,
     /// Signalled when the peer has just responded or has a new address. Pending connection attempts then start again.
     redial: Arc<tokio::sync::Notify>,
-    /// Two connections: one for most channels, and one for `Membership` alone.
-    connections: [Arc<Slot>; 2],
+    /// One connection for each [`Line`].
+    connections: [Arc<Slot>; 3],
+}
+
+/// The purpose of a connection to a peer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Line {
+    /// The probes, and all channels but `Membership`.
+    Layers,
+    Membership,
+    /// The datagrams that measure the loss of packets.
+    Gauge,
+}
+
+impl Line {
+    fn of(channel: Channel) -> Line {
+        if channel == Channel::Membership { Line::Membership } else { Line::Layers }
+    }
 }
 
 /// A connection that several links share.
@@ -121,6 +139,8 @@ pub(crate) struct Shared {
     endpoint: quinn::Endpoint,
     socket: Arc<Socket>,
     client: quinn::ClientConfig,
+    /// The settings of [`Line::Gauge`].
+    gauge_client: quinn::ClientConfig,
     /// Connects to peers for bulk data.
     connector: TlsConnector,
     peers: RwLock<VecMap<NodeId, PeerState>>,
@@ -166,6 +186,8 @@ impl QuicTransport {
             let (server, client) = (tls::server_tls(&options.identity)?, tls::client_tls(&options.identity)?);
             let (acceptor, connector) = (Arc::new(server.clone()).into(), Arc::new(client.clone()).into());
             let (server, client) = (tls::server_config(server, transport.clone())?, tls::client_config(client, transport)?);
+            let mut gauge_client = client.clone();
+            gauge_client.transport_config(Arc::new(measure::transport_config(idle)?));
             let listener = patiently(|| tokio::net::TcpListener::bind(options.listen)).await?;
             // With port 0 (in tests), UDP uses the port that the system chose for TCP.
             let addr = listener.local_addr()?;
@@ -185,6 +207,7 @@ impl QuicTransport {
                 endpoint: endpoint.clone(),
                 socket,
                 client,
+                gauge_client,
                 connector,
                 peers: RwLock::default(),
                 roll: RwLock::default(),
@@ -288,6 +311,11 @@ impl Transport for QuicTransport {
         self.shared.peers.read().iter().filter_map(|(node, peer)| Some((*node, peer.path.fault()?))).collect()
     }
 
+    fn path_rates(&self) -> VecMap<NodeId, Rates> {
+        let peers = self.shared.peers.read();
+        peers.iter().map(|(node, peer)| (*node, peer.path.gauge.lock().rates())).collect()
+    }
+
     fn strides(&self, to: NodeId, channel: Channel) -> u64 {
         self.shared.peers.read().get(&to).map_or(0, |peer| link::of(&peer.links, channel).strides.load(Ordering::Relaxed))
     }
@@ -324,6 +352,10 @@ impl Shared {
         }
         let path = Arc::<probe::Path>::default();
         tasks.spawn_on(boxed(probe::run(Arc::downgrade(shared), node, path.clone(), shared.timing.dead)), &shared.runtime);
+        tasks.spawn_on(
+            boxed(measure::run(Arc::downgrade(shared), node, path.clone(), links.clone(), shared.timing.dead)),
+            &shared.runtime,
+        );
         tasks.spawn_on(boxed(tether::watch(Arc::downgrade(shared), node, path.clone(), shared.idle)), &shared.runtime);
         let connections = std::array::from_fn(|_| Arc::default());
         peers.insert(
@@ -374,12 +406,11 @@ impl Shared {
         }
     }
 
-    /// Returns the connection to a peer that a channel uses. Connects if there is none.
-    async fn connect(&self, node: NodeId, channel: Channel) -> io::Result<quinn::Connection> {
-        let slot = usize::from(channel == Channel::Membership);
+    /// Returns a connection to a peer. Connects if there is none.
+    async fn connect(&self, node: NodeId, line: Line) -> io::Result<quinn::Connection> {
         let unknown = || io::Error::other("the node's address is not known");
         let (cell, redial) =
-            self.peers.read().get(&node).map(|p| (p.connections[slot].clone(), p.redial.clone())).ok_or_else(unknown)?;
+            self.peers.read().get(&node).map(|p| (p.connections[line as usize].clone(), p.redial.clone())).ok_or_else(unknown)?;
         let failures = cell.failures.load(Ordering::Acquire);
         let mut connection = cell.connection.lock().await;
         if let Some(c) = connection.as_ref().filter(|c| c.close_reason().is_none()) {
@@ -396,7 +427,7 @@ impl Shared {
                 let (addr, _) = self.address_and_life(node).ok_or_else(unknown)?;
                 tokio::select! {
                     biased;
-                    made = self.dial(node, &addr) => return made,
+                    made = self.dial(node, &addr, line) => return made,
                     () = again => {}
                 }
             }
@@ -416,10 +447,11 @@ impl Shared {
         }
     }
 
-    async fn dial(&self, node: NodeId, addr: &str) -> io::Result<quinn::Connection> {
+    async fn dial(&self, node: NodeId, addr: &str, line: Line) -> io::Result<quinn::Connection> {
         let addr =
             tokio::net::lookup_host(addr).await?.next().ok_or_else(|| io::Error::other(format!("{addr} has no address")))?;
-        let connecting = self.endpoint.connect_with(self.client.clone(), addr, &node_name(node, &self.cluster));
+        let config = if line == Line::Gauge { &self.gauge_client } else { &self.client };
+        let connecting = self.endpoint.connect_with(config.clone(), addr, &node_name(node, &self.cluster));
         let connection = connecting.map_err(io::Error::other)?.await.map_err(io::Error::other)?;
         let certificate = certificate_of(&connection).ok_or_else(|| io::Error::other("it presented no certificate"))?;
         self.check(node, &certificate, &connection)?;

@@ -5,11 +5,12 @@
 //!
 //! A probe is a request for the roll (see `members`) with padding behind it. Earlier releases answer it with their roll.
 //!
-//! Excludes: the reaction to a broken path (`consensus`).
+//! Excludes: the loss of single packets (`measure`), and the reaction to a broken path (`consensus`).
 
-use super::{RETRY, Shared};
+use super::{Line, RETRY, Shared};
+use crate::gauge::Gauge;
 use crate::ids::NodeId;
-use crate::transport::{Channel, PathFault};
+use crate::transport::PathFault;
 use parking_lot::Mutex;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,6 +29,9 @@ pub(super) struct Path {
     /// Until when the last answer counts.
     good_until: Mutex<Option<Instant>>,
     lacks_tcp: AtomicBool,
+    /// The connection of the last probe.
+    pub(super) probed: Mutex<Option<quinn::Connection>>,
+    pub(super) gauge: Mutex<Gauge>,
 }
 
 impl Path {
@@ -50,12 +54,13 @@ pub(super) async fn run(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, dea
     loop {
         let Some(strong) = shared.upgrade().filter(|shared| shared.has_peer(node)) else { return };
         let (me, patience) = (strong.me, strong.idle * 2);
-        let connection = strong.connect(node, Channel::Token).await;
+        let connection = strong.connect(node, Line::Layers).await;
         drop(strong);
         let Ok(connection) = connection else {
             tokio::time::sleep(RETRY).await;
             continue;
         };
+        *path.probed.lock() = Some(connection.clone());
         let pause = match tokio::time::timeout(patience, exchange(&connection, me)).await {
             Ok(Ok(())) => {
                 *path.good_until.lock() = Some(Instant::now() + dead / 2);

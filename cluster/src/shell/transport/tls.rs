@@ -179,6 +179,8 @@ pub(super) fn transport_config(idle: Duration) -> io::Result<quinn::TransportCon
     t.send_window(64 << 20);
     t.max_concurrent_uni_streams(64u32.into());
     t.max_concurrent_bidi_streams(4u32.into());
+    t.datagram_receive_buffer_size(Some(super::measure::BUFFER_BYTES));
+    t.datagram_send_buffer_size(super::measure::BUFFER_BYTES);
     t.initial_rtt(Duration::from_millis(1));
     t.initial_mtu(1452);
     let mut mtu = quinn::MtuDiscoveryConfig::default();
