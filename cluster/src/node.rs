@@ -1,6 +1,7 @@
 //! The cluster as the layers above see it: the view of the current epoch, the node lease, and changes of the configuration.
 
 use crate::config::{Applied, Command, Config, Life};
+use crate::gauge::PacketLoss;
 use crate::ids::{Epoch, Incarnation, NodeId};
 use crate::time::Instant;
 use crate::transport::Transport;
@@ -54,6 +55,29 @@ pub struct Reach {
     pub lost: VecSet<NodeId>,
     /// The peers that answer, but not over TCP.
     pub without_tcp: VecSet<NodeId>,
+    /// The node's own paths that lose packets, and the lossy paths of other nodes that the leader has named.
+    #[serde(default)]
+    pub losses: Vec<PathLoss>,
+}
+
+/// The loss of packets in one direction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PathLoss {
+    /// The node that sends the packets, and counts them.
+    pub from: NodeId,
+    /// The node that misses them.
+    pub to: NodeId,
+    /// The rate.
+    pub loss: PacketLoss,
+}
+
+/// A node's work for programs. If one of two nodes must leave, the one with such work stays.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Role {
+    /// The node serves a mount.
+    Mounts,
+    /// The node runs a service.
+    Services,
 }
 
 /// A hash of a node's configuration. Two hashes with the same `format` and `index` must be equal.
@@ -164,6 +188,9 @@ pub trait Cluster: Send + Sync + 'static {
     fn own_since(&self) -> Incarnation {
         Incarnation(0)
     }
+
+    /// Says whether this node has a role now.
+    fn set_role(&self, _role: Role, _has: bool) {}
 
     /// This node's findings about its paths and its configuration.
     fn findings(&self) -> Findings {

@@ -17,7 +17,7 @@
 //!     may still be in flight. It grants none to a node that it has begun to declare dead.
 //! - A node whose process has definitely exited holds no lease. The leader declares it dead at once, but only that incarnation.
 //!   Only an announced restart delays this.
-//! - A node that leaves because of a partial network is declared dead more than `lease` after its last grant (`exclusion`).
+//! - A node that leaves because of its paths is declared dead more than `lease` after its last grant (`exclusion`).
 //! - A node holds a lease only for the incarnation that is up in the configuration.
 //! - A layer is reported as recovered only when every node that is up in the epoch has reported it, in that epoch and
 //!   incarnation.
@@ -29,6 +29,7 @@
 mod duties;
 mod exclusion;
 mod leader;
+mod lossy;
 mod paths;
 
 pub(crate) use duties::voters_wanted;
@@ -37,11 +38,12 @@ pub use paths::PathReport;
 
 use crate::raft::{Quorum, RaftStatus};
 use cluster::config::{Command, Config};
+use cluster::gauge::Rates;
 use cluster::ids::{Epoch, Incarnation, NodeId};
-use cluster::node::{Layer, Reach};
+use cluster::node::{Layer, PathLoss, Reach, Role};
 use cluster::time::Instant;
 use cluster::transport::PathFault;
-use cluster::{Timing, VecMap};
+use cluster::{Timing, VecMap, VecSet};
 use exclusion::Exclusion;
 use paths::Paths;
 use serde::{Deserialize, Serialize};
@@ -65,9 +67,9 @@ pub enum Wire {
 }
 
 impl Wire {
-    /// Decodes a message. The heartbeat of an earlier release ends before `paths`, and a zero there stands for `None`.
+    /// Decodes a message. That of an earlier release lacks up to three fields, and a zero stands for an empty one.
     pub fn decode(bytes: &[u8]) -> postcard::Result<Wire> {
-        postcard::from_bytes(bytes).or_else(|_| postcard::from_bytes(&[bytes, &[0]].concat()))
+        postcard::from_bytes(bytes).or_else(|_| postcard::from_bytes(&[bytes, &[0; 3]].concat()))
     }
 
     /// The epoch that the message names.
@@ -99,8 +101,12 @@ pub struct Heartbeat {
     pub layer: Layer,
     /// Nodes whose processes have exited, with the last incarnation of each.
     pub gone: Vec<(NodeId, Incarnation)>,
-    /// The peers that the node cannot reach. Earlier releases neither send nor read this, so it must stay behind their fields.
+    /// The peers that the node cannot reach. Earlier releases end before this field or the next, so new fields go last.
     pub paths: Option<PathReport>,
+    /// The loss and the traffic on the paths to the peers.
+    pub rates: VecMap<NodeId, Rates>,
+    /// The node's work for programs.
+    pub roles: Option<VecSet<Role>>,
 }
 
 /// The leader's reply to a heartbeat.
@@ -120,6 +126,8 @@ pub struct Grant {
     pub epoch: Epoch,
     /// How far all nodes have recovered in it.
     pub recovered: Layer,
+    /// The lossy paths of the cluster. Earlier releases end before this field.
+    pub lossy: Vec<PathLoss>,
 }
 
 /// Input of the core.
@@ -147,6 +155,10 @@ pub enum Input {
     },
     /// The transport's findings about the paths to the peers have changed.
     Paths(VecMap<NodeId, PathFault>),
+    /// The transport has measured other rates.
+    Rates(VecMap<NodeId, Rates>),
+    /// Whether this node has a role now.
+    Role(Role, bool),
     /// Another node announces that its daemon restarts at once.
     Restarting(NodeId),
     /// A layer of this node has recovered.
@@ -198,6 +210,7 @@ pub struct Membership {
     /// Incarnations that have announced a restart, and until when the leader waits for their successors.
     restarting: VecMap<NodeId, (Incarnation, Instant)>,
     paths: Paths,
+    roles: VecSet<Role>,
     stamp: Option<(u64, Instant)>,
     support: Support,
     /// The voters, and when this node learned of them.
@@ -268,6 +281,8 @@ struct Followed {
     unbound: Option<Instant>,
     report: Option<(Epoch, Layer)>,
     paths: Option<PathReport>,
+    rates: VecMap<NodeId, Rates>,
+    roles: Option<VecSet<Role>>,
 }
 
 /// How long the leader waits for an announced restart. Writes to the node's copies wait as well.
@@ -292,6 +307,7 @@ impl Membership {
             gone: VecMap::new(),
             restarting: VecMap::new(),
             paths: Paths::new(me, timing),
+            roles: VecSet::new(),
             stamp: None,
             support: Support::default(),
             voters: (Vec::new(), Instant(0)),
@@ -337,6 +353,11 @@ impl Membership {
         self.paths.faults()
     }
 
+    /// The last rates that the core was given.
+    pub fn path_rates(&self) -> &VecMap<NodeId, Rates> {
+        self.paths.rates()
+    }
+
     /// Which peers this node reaches.
     pub fn reach(&self, now: Instant) -> Reach {
         self.paths.reach(now, &self.config)
@@ -368,6 +389,9 @@ impl Membership {
                 self.beat(now, out);
             }
             Input::Paths(faults) => self.paths.on_faults(now, faults),
+            Input::Rates(rates) => self.paths.on_rates(rates),
+            Input::Role(role, true) => _ = self.roles.insert(role),
+            Input::Role(role, false) => _ = self.roles.remove(&role),
             Input::Restarting(node) => {
                 self.restarting.extend(self.config.nodes.get(&node).map(|info| (node, (info.incarnation, now + RESTART_MAX))));
             }
@@ -516,6 +540,8 @@ impl Membership {
             layer,
             gone: self.gone.iter().map(|(n, i)| (*n, *i)).collect(),
             paths: Some(self.paths.report(now, &self.config)),
+            rates: self.paths.rates().clone(),
+            roles: Some(self.roles.clone()),
         };
         out.push(Output::Send(leader, Wire::Heartbeat(heartbeat)));
     }
@@ -543,6 +569,7 @@ impl Membership {
     fn on_grant(&mut self, now: Instant, from: NodeId, grant: Grant, out: &mut Vec<Output>) {
         if grant.term == self.raft.term && self.raft.leader == Some(from) && !self.raft.leading {
             self.support.give(now, grant.term);
+            self.paths.on_told(now, grant.lossy);
             let known = self.stamp.filter(|(term, _)| *term == grant.term);
             if known.is_none_or(|(_, stamp)| stamp < grant.stamp) {
                 self.stamp = Some((grant.term, grant.stamp));

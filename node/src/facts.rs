@@ -83,11 +83,16 @@ impl Node {
             barred: self.local_bars(),
             findings: self.cluster.findings(),
             loss_marks: Some(self.losses.marks()),
-            mounts: self.mounted.get().map(|mounted| mounted()).unwrap_or_default(),
+            mounts: self.own_mounts(),
             waits: self.sld.waits().into_iter().map(|(waits, held, times)| (waits.0, held.0, times)).collect(),
             lost_block: self.lost_blocks.first(),
             progress: self.progress(),
         }
+    }
+
+    /// The mounts that this node serves.
+    pub(crate) fn own_mounts(&self) -> Vec<MountInfo> {
+        self.mounted.get().map(|mounted| mounted()).unwrap_or_default()
     }
 
     /// Whether this daemon has just started, and still waits for its first lease. The lease follows the membership.

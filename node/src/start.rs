@@ -12,12 +12,13 @@ use crate::stalls::Stalls;
 use crate::upkeep::{damage, scrub, sweep};
 use crate::witnesses::Witnesses;
 use crate::{disks, stalls};
+use cluster::node::Role;
 use cluster::{Cluster, DiskId, View, watch};
 use mirror::{Mirror, MirrorOptions, Mirrors, config_copy};
 use parking_lot::Mutex;
 use sld::{ObjectId, Sld};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 /// The parts of a node.
@@ -152,6 +153,7 @@ impl Node {
         self.spawn(self.lost_blocks.clone().watch(self.cluster.clone(), self.mirror.mirrors()));
         self.spawn(stalls::sample(Arc::downgrade(self)));
         self.spawn(stalls::ask_others(Arc::downgrade(self)));
+        self.spawn(tell_of_mounts(Arc::downgrade(self)));
         self.spawn(damage::follow(Arc::downgrade(self), self.mirror.events()));
         self.spawn(disks::follow(Arc::downgrade(self), self.cluster.view()));
     }
@@ -169,6 +171,15 @@ impl Node {
         self.spawn(self.clone().trim_regularly());
         self.spawn(self.clone().repair_reverted());
         self.spawn(self.clone().tend_snapshots());
+    }
+}
+
+/// Lets the leader know whether programs may depend on this node.
+async fn tell_of_mounts(node: Weak<Node>) {
+    while let Some(node) = node.upgrade() {
+        node.cluster.set_role(Role::Mounts, !node.own_mounts().is_empty());
+        drop(node);
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 

@@ -15,6 +15,7 @@ use crate::report::Overview;
 use crate::spec::{ROOT, Spec};
 use crate::store::Store;
 use crate::{Door, Machine, Means, Name, Part, Survey, Trial, store};
+use cluster::node::Role;
 use cluster::{Instant, Layer, Timing, View, watch};
 use node::Node;
 use node::failure::{Failure, Outcome};
@@ -344,6 +345,8 @@ impl Services {
         loop {
             let view = views.borrow_and_update().clone();
             let has_state = store::exists(&view.config);
+            let has_seats = !self.seats.borrow().is_empty();
+            self.node.cluster().set_role(Role::Services, has_seats);
             if !has_state {
                 self.world.send_replace(Some(Arc::new(World { config: view.config.clone(), ..World::default() })));
             } else if is_recovered(&view) {

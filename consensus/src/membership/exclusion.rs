@@ -7,23 +7,28 @@
 //! - A barred node gets no lease from this leader.
 //! - A node that this leader has excluded returns only when all members reach it. Its own probes may not show the fault.
 //! - A pair counts only while both nodes show signs of life. The rules for silent nodes deal with all others.
-//! - A new leader does not hand over, and an attempt has a time limit. So some leader always decides.
+//! - A new leader hands over only if it has no copies and its heir has some, and an attempt has a time limit. So some leader
+//!   always decides.
 //!
-//! Excludes: when a path counts as lost, and when a node returns (`paths`).
+//! Excludes: when a path counts as lost, and when a node returns (`paths`); which nodes leave because of lossy paths (`lossy`).
 
+use super::lossy::{self, Suspects};
 use super::{Lead, Membership, Output, PathReport};
 use cluster::config::{Command, Config, MemberState, MirrorInfo};
+use cluster::gauge::PacketLoss;
 use cluster::ids::NodeId;
+use cluster::node::{Layer, PathLoss, Role};
 use cluster::time::Instant;
 use cluster::{VecMap, VecSet};
+use std::cell::OnceCell;
 use std::cmp::Reverse;
 
 /// The maximum number of choices that one search compares. The first ones are those that a greedy search would find.
 const CHOICES_MAX: usize = 128;
 
-type Nodes = VecSet<NodeId>;
-/// Pairs of nodes that cannot reach each other, with the lower id first.
-type Pairs = VecSet<(NodeId, NodeId)>;
+pub(super) type Nodes = VecSet<NodeId>;
+/// Pairs of nodes, with the lower id first.
+pub(super) type Pairs = VecSet<(NodeId, NodeId)>;
 
 /// The leader's present decision.
 #[derive(Clone, Debug, Default)]
@@ -33,32 +38,66 @@ pub(super) struct Exclusion {
     /// The nodes that the next leader will reach. This one must not declare them dead for their silence.
     pub(super) spared: Nodes,
     /// The nodes that this leader has barred and that have not returned.
-    excluded: Nodes,
+    pub(super) excluded: Nodes,
     /// The nodes that some member does not reach at the moment.
     unreached: Nodes,
+    pub(super) suspects: Suspects,
+    /// The nodes whose paths have not been well for long enough.
+    unwelcome: Nodes,
     /// When this leader began to hand over.
     yielding: Option<Instant>,
+    /// Since when a node with disks could have led instead of this one, which has none.
+    relievable: Option<Instant>,
     next: Instant,
 }
 
 /// The network, as the reports describe it.
-struct Survey {
+pub(super) struct Survey {
     /// The members that show signs of life, and the leader.
-    alive: Nodes,
+    pub(super) alive: Nodes,
+    /// The nodes that show signs of life, members or not.
+    pub(super) answering: Nodes,
     /// The members whose heartbeats arrive, and whether those have reports. Earlier releases send none.
     heard: VecMap<NodeId, bool>,
     broken: Pairs,
     unreached: Nodes,
+    pub(super) lossy: Vec<PathLoss>,
+    holders: OnceCell<VecMap<Nodes, usize>>,
+}
+
+impl Survey {
+    /// Counts the mirrors by the set of living nodes that serve a current copy. A healthy network never needs that.
+    pub(super) fn holders(&self, config: &Config) -> &VecMap<Nodes, usize> {
+        self.holders.get_or_init(|| {
+            let of = |mirror: &MirrorInfo| -> Nodes {
+                let current = mirror.members.iter().filter(|copy| copy.state == MemberState::InSync && config.serves(copy.disk));
+                current.filter_map(|copy| config.node_of(copy.disk)).filter(|node| self.alive.contains(node)).collect()
+            };
+            let mut counts = VecMap::new();
+            config.mirrors.values().for_each(|mirror| *counts.entry(of(mirror)).or_default() += 1);
+            counts
+        })
+    }
+
+    /// The pairs of living members with a high loss.
+    fn weak(&self) -> Pairs {
+        lossy::pairs_from(PacketLoss::HIGH, &self.lossy, &self.alive)
+    }
 }
 
 /// The price of a choice. Earlier fields weigh more.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Price {
+pub(super) struct Price {
     /// Mirrors that would have no current copy within reach.
     stranded: usize,
     /// Nodes of an earlier release, which would return at once.
     restless: usize,
     members: usize,
+    /// Lossy pairs that would remain. A bad link often breaks one of its paths before the others.
+    weak: usize,
+    with_copies: usize,
+    with_mounts: usize,
+    with_services: usize,
     is_leader_out: bool,
     /// Nodes that are not barred yet. A change of mind costs time.
     fresh: usize,
@@ -73,34 +112,53 @@ impl Membership {
     pub(super) fn exclude(&mut self, now: Instant, out: &mut Vec<Output>) {
         let Some(lead) = self.lead.as_ref().filter(|lead| now >= lead.exclusion.next) else { return };
         let mut new = Exclusion { next: now + self.timing.heartbeat, ..Exclusion::default() };
-        let survey = self.survey(now, lead);
-        if !survey.broken.is_empty() {
-            let (old, me) = (&lead.exclusion, self.me);
-            let holders = holders(&self.config, &survey.alive);
-            let price = |nodes: &Nodes| self.price(nodes, &survey, &holders, old);
+        let (old, me, timing, survey) = (&lead.exclusion, self.me, self.timing, self.survey(now, lead));
+        let blamed = self.blame(now, lead, &survey);
+        new.suspects = old.suspects.after(now, &blamed, &self.config, timing);
+        new.unwelcome = new.suspects.unwelcome(now, timing);
+        // The nodes that leave if this one keeps leading, and a better choice that includes this one.
+        let (mut leaving, better) = if survey.broken.is_empty() {
+            (&new.suspects.confirmed(now, timing) - &[me].into(), Some(blamed).filter(|blamed| blamed.contains(&me)))
+        } else {
+            let price = |nodes: &Nodes| self.price(nodes, &survey, old);
             let best = |first: Nodes| choices(&survey.broken, first).into_iter().min_by_key(price).unwrap_or_default();
-            let (staying, leaving) = (best(partners(&survey.broken, me)), best([me].into()));
-            let may_yield = now.since(lead.elected) >= self.timing.dead
-                && old.yielding.is_none_or(|since| now.since(since) < self.timing.lease)
-                && price(&leaving) < price(&staying);
-            new.yielding = old.yielding;
-            if let Some(heir) = self.heir(&survey, &leaving).filter(|_| may_yield) {
-                if new.yielding.is_none() {
-                    tracing::warn!("the paths {:?} are broken: this node asks {heir} to lead", survey.broken);
-                    new.yielding = Some(now);
-                }
-                new.spared = &survey.alive - &leaving;
+            let (without_me, with_me) = (best(partners(&survey.broken, me)), best([me].into()));
+            let is_better = price(&with_me) < price(&without_me);
+            (without_me, is_better.then_some(with_me))
+        };
+        // A lossy link slows the hand-over down, and may allow it at a later attempt.
+        let is_weak = !partners(&survey.weak(), me).is_empty();
+        let limit = if is_weak { timing.absent } else { timing.lease };
+        let is_unsettled = better.is_some() || !survey.broken.is_empty();
+        new.yielding = old.yielding.filter(|since| is_unsettled && (!is_weak || now.since(*since) < limit * 2));
+        let may_yield = |heir: &NodeId| {
+            (now.since(lead.elected) >= timing.dead || !self.config.has_copies(me) && self.config.has_copies(*heir))
+                && new.yielding.is_none_or(|since| now.since(since) < limit)
+        };
+        if let Some((heir, better)) = better.and_then(|better| Some((self.heir(&survey, &better).filter(may_yield)?, better))) {
+            if new.yielding.is_none() {
+                let partners = partners(&(&survey.broken | &survey.weak()), me);
+                tracing::warn!("the paths to {partners:?} are broken or lossy: this node asks {heir} to lead");
+                new.yielding = Some(now);
+            }
+            (new.spared, leaving) = (&survey.alive - &better, Nodes::new());
+            out.push(Output::HandOver(heir));
+        } else if let Some(heir) = self.relief(&survey, old) {
+            new.relievable = old.relievable.or(Some(now)).filter(|since| now.since(*since) < timing.absent);
+            if new.relievable.is_none() {
+                tracing::info!("this node has no disks, and asks {heir} to lead");
                 out.push(Output::HandOver(heir));
-            } else {
-                for node in staying.iter().filter(|node| !old.barred.contains_key(node)) {
-                    tracing::warn!("{node} cannot reach {:?}: it gets no more leases", partners(&survey.broken, *node));
-                }
-                new.barred = staying.into_iter().map(|node| (node, old.barred.get(&node).copied().unwrap_or(now))).collect();
             }
         }
+        for node in leaving.iter().filter(|node| !old.barred.contains_key(node)) {
+            let partners = partners(&(&survey.broken | &survey.weak()), *node);
+            tracing::warn!("the paths between {node} and {partners:?} are broken or lossy: {node} gets no more leases");
+        }
+        new.barred = leaving.into_iter().map(|node| (node, old.barred.get(&node).copied().unwrap_or(now))).collect();
         let is_out = |node: &&NodeId| lead.declaring.contains_key(node) || self.config.nodes.get(node).is_some_and(|n| !n.up);
         new.excluded = lead.exclusion.excluded.iter().filter(is_out).chain(new.barred.keys()).copied().collect();
         new.unreached = survey.unreached;
+        self.paths.on_told(now, lossy::worst(&survey.lossy));
         if let Some(lead) = &mut self.lead {
             lead.exclusion = new;
         }
@@ -112,7 +170,9 @@ impl Membership {
         let (Command::NodeUp { node, addr, .. }, Some(Lead { exclusion, .. })) = (command, &self.lead) else { return false };
         // The members cannot reach a node that has moved until this command has told them its address.
         let has_moved = self.config.nodes.get(node).is_some_and(|info| info.addr != *addr);
-        exclusion.excluded.contains(node) && exclusion.unreached.contains(node) && !has_moved
+        let is_unreached = exclusion.excluded.contains(node) && exclusion.unreached.contains(node);
+        let is_sick = exclusion.unwelcome.contains(node) && lossy::is_spare(&self.config, *node);
+        (is_unreached || is_sick) && !has_moved
     }
 
     fn survey(&self, now: Instant, lead: &Lead) -> Survey {
@@ -142,56 +202,87 @@ impl Membership {
         }
         let answers = |node: &NodeId| heard.contains_key(node) || reports.values().any(|report| !report.silent.contains(node));
         let alive: Nodes = members.into_iter().filter(answers).chain([me]).collect();
+        let answering = self.config.nodes.keys().copied().filter(answers).collect();
         broken.retain(|(a, b)| a != b && alive.contains(a) && alive.contains(b));
         let unreached = reports.values().flat_map(|report| &report.silent).copied().collect();
-        Survey { alive, heard, broken, unreached }
+        Survey { alive, answering, heard, broken, unreached, lossy: self.lossy_paths(now, lead), holders: OnceCell::new() }
     }
 
-    fn price(&self, nodes: &Nodes, survey: &Survey, holders: &VecMap<Nodes, usize>, old: &Exclusion) -> Price {
+    pub(super) fn price(&self, nodes: &Nodes, survey: &Survey, old: &Exclusion) -> Price {
+        let holders = survey.holders(&self.config);
         let count = |holds: &dyn Fn(&Nodes) -> bool| holders.iter().filter(|(of, _)| holds(of)).map(|(_, count)| count).sum();
-        // The copies of a node that has not recovered yet cannot replace those of its partners.
-        let has_recovered = |node: &NodeId| self.config.nodes.get(node).is_some_and(|info| info.recovered >= info.changed);
+        let members = |has: &dyn Fn(NodeId) -> bool| {
+            nodes.iter().filter(|node| self.config.nodes.get(node).is_some_and(|info| info.up) && has(**node)).count()
+        };
         Price {
             stranded: count(&|of| of.is_subset(nodes)),
             restless: nodes.iter().filter(|node| survey.heard.get(node) == Some(&false)).count(),
-            members: nodes.iter().filter(|node| self.config.nodes.get(node).is_some_and(|info| info.up)).count(),
+            members: members(&|_| true),
+            weak: survey.weak().iter().filter(|(a, b)| !nodes.contains(a) && !nodes.contains(b)).count(),
+            with_copies: members(&|node| self.config.has_copies(node)),
+            with_mounts: members(&|node| self.has_role(node, Role::Mounts)),
+            with_services: members(&|node| self.has_role(node, Role::Services)),
             is_leader_out: nodes.contains(&self.me),
             fresh: nodes.iter().filter(|node| !old.barred.contains_key(node)).count(),
-            copies: count(&|of| of.intersection(nodes).any(has_recovered)),
+            copies: count(&|of| of.intersection(nodes).any(|node| self.has_recovered(*node))),
             nodes: Reverse(nodes.clone()),
         }
     }
 
-    /// A voter that stays and reads reports. If possible, this node can reach it.
-    fn heir(&self, survey: &Survey, leaving: &Nodes) -> Option<NodeId> {
+    /// The copies of a node that has not recovered yet cannot replace those of its partners.
+    pub(super) fn has_recovered(&self, node: NodeId) -> bool {
+        self.config.nodes.get(&node).is_some_and(|info| info.recovered >= info.changed)
+    }
+
+    /// A node that has not named its roles counts as having those of the leader, so that they decide nothing.
+    fn has_role(&self, node: NodeId, role: Role) -> bool {
+        let named = self.lead.as_ref().and_then(|lead| lead.peers.get(&node)?.roles.as_ref());
+        named.unwrap_or(&self.roles).contains(&role)
+    }
+
+    /// The voters that the leader hears, and that read reports.
+    fn able_to_lead(&self, survey: &Survey) -> impl Iterator<Item = NodeId> {
         let votes = |node: &NodeId| self.raft.quorums.iter().all(|quorum| quorum.nodes.contains(node));
-        let able = survey.heard.iter().filter(|(node, reports)| **reports && votes(node) && !leaving.contains(node));
-        able.map(|(node, _)| *node).min_by_key(|node| survey.broken.contains(&pair(self.me, *node)))
+        survey.heard.iter().filter(move |(node, reports)| **reports && votes(node)).map(|(node, _)| *node)
+    }
+
+    /// A voter that stays. If possible, this node can reach it, and it has disks.
+    fn heir(&self, survey: &Survey, leaving: &Nodes) -> Option<NodeId> {
+        let staying = self.able_to_lead(survey).filter(|node| !leaving.contains(node));
+        staying.min_by_key(|node| (survey.broken.contains(&pair(self.me, *node)), !self.has_disks(*node)))
+    }
+
+    /// A voter with disks, if this node has none. Such a node often has the worst link. The cluster must be at rest, because the
+    /// next leader knows nothing of the nodes that this one keeps outside.
+    fn relief(&self, survey: &Survey, old: &Exclusion) -> Option<NodeId> {
+        let is_well = |node: &NodeId| !survey.unreached.contains(node) && (*node == self.me || survey.heard.contains_key(node));
+        let is_at_rest = || {
+            let keeps_out = old.excluded.iter().chain(&old.unwelcome).any(|node| survey.answering.contains(node));
+            !keeps_out && self.recovered() == Layer::Fs && self.config.up().iter().all(is_well) && survey.weak().is_empty()
+        };
+        if self.has_disks(self.me) || self.raft.quorums.is_empty() || !is_at_rest() {
+            return None;
+        }
+        let keeps_vote = |node: &NodeId| self.config.nodes.get(node).is_some_and(|info| info.voter && !info.leaving);
+        self.able_to_lead(survey).find(|node| keeps_vote(node) && self.has_disks(*node))
+    }
+
+    fn has_disks(&self, node: NodeId) -> bool {
+        self.config.disks.values().any(|disk| disk.node == node)
     }
 }
 
-fn pair(a: NodeId, b: NodeId) -> (NodeId, NodeId) {
+pub(super) fn pair(a: NodeId, b: NodeId) -> (NodeId, NodeId) {
     (a.min(b), a.max(b))
 }
 
-/// The nodes that a node cannot reach.
-fn partners(broken: &Pairs, node: NodeId) -> Nodes {
+/// The nodes that form a pair with a node.
+pub(super) fn partners(broken: &Pairs, node: NodeId) -> Nodes {
     broken.iter().filter(|(a, b)| *a == node || *b == node).map(|(a, b)| if *a == node { *b } else { *a }).collect()
 }
 
-/// Counts the mirrors by the set of living nodes that serve a current copy.
-fn holders(config: &Config, alive: &Nodes) -> VecMap<Nodes, usize> {
-    let of = |mirror: &MirrorInfo| -> Nodes {
-        let current = mirror.members.iter().filter(|copy| copy.state == MemberState::InSync && config.serves(copy.disk));
-        current.filter_map(|copy| config.node_of(copy.disk)).filter(|node| alive.contains(node)).collect()
-    };
-    let mut counts = VecMap::new();
-    config.mirrors.values().for_each(|mirror| *counts.entry(of(mirror)).or_default() += 1);
-    counts
-}
-
 /// Lists sets of nodes that contain `first` and one node of each pair.
-fn choices(broken: &Pairs, first: Nodes) -> Vec<Nodes> {
+pub(super) fn choices(broken: &Pairs, first: Nodes) -> Vec<Nodes> {
     let (mut found, mut begun) = (Vec::new(), vec![first]);
     while let Some(out) = begun.pop().filter(|_| found.len() < CHOICES_MAX) {
         let open: Pairs = broken.iter().filter(|(a, b)| !out.contains(a) && !out.contains(b)).copied().collect();

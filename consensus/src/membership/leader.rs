@@ -27,7 +27,7 @@ impl Membership {
             peer.incarnation = heartbeat.incarnation;
             peer.heard = Some(now);
             peer.report = Some((heartbeat.epoch, heartbeat.layer));
-            peer.paths = heartbeat.paths;
+            (peer.paths, peer.rates, peer.roles) = (heartbeat.paths, heartbeat.rates, heartbeat.roles);
         }
         let alive = info.up && info.incarnation == heartbeat.incarnation;
         for (node, upto) in gone {
@@ -46,7 +46,8 @@ impl Membership {
         };
         let Heartbeat { incarnation, sent, .. } = heartbeat;
         let (epoch, recovered) = (self.config.epoch, self.recovered());
-        out.push(Output::Send(from, Wire::Grant(Grant { term, incarnation, sent, lease, stamp: now, epoch, recovered })));
+        let grant = Grant { term, incarnation, sent, lease, stamp: now, epoch, recovered, lossy: self.paths.told(now).to_vec() };
+        out.push(Output::Send(from, Wire::Grant(grant)));
     }
 
     /// Updates the time at which a majority last supported this leader.
@@ -203,7 +204,7 @@ impl Membership {
         for (id, incarnation) in nodes.iter().filter(|(id, _)| !lead.declaring.contains_key(id)) {
             let why = match (is_gone(id, *incarnation), lead.exclusion.barred.contains_key(id)) {
                 (true, _) => "its process is gone",
-                (_, true) => "it cannot reach all nodes",
+                (_, true) => "its paths are broken or lossy",
                 _ => "it is silent",
             };
             tracing::warn!("declaring {id} dead ({incarnation}): {why}");

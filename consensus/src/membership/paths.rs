@@ -9,8 +9,9 @@
 
 use super::Timing;
 use cluster::config::Config;
+use cluster::gauge::Rates;
 use cluster::ids::{Incarnation, NodeId};
-use cluster::node::Reach;
+use cluster::node::{PathLoss, Reach};
 use cluster::time::Instant;
 use cluster::transport::PathFault;
 use cluster::{VecMap, VecSet};
@@ -36,6 +37,9 @@ pub(super) struct Paths {
     me: NodeId,
     timing: Timing,
     faults: VecMap<NodeId, PathFault>,
+    rates: VecMap<NodeId, Rates>,
+    /// The lossy paths of the cluster, and when the leader named them.
+    told: (Vec<PathLoss>, Instant),
     /// When the state of each path last changed, or its peer came up.
     changed: VecMap<NodeId, Instant>,
     /// When this node came up, or resumed after a stall.
@@ -46,11 +50,29 @@ pub(super) struct Paths {
 
 impl Paths {
     pub(super) fn new(me: NodeId, timing: Timing) -> Self {
-        Paths { me, timing, faults: VecMap::new(), changed: VecMap::new(), awake: Instant(0), parted: None }
+        let (rates, told) = (VecMap::new(), (Vec::new(), Instant(0)));
+        Paths { me, timing, rates, told, faults: VecMap::new(), changed: VecMap::new(), awake: Instant(0), parted: None }
     }
 
     pub(super) fn faults(&self) -> &VecMap<NodeId, PathFault> {
         &self.faults
+    }
+
+    pub(super) fn rates(&self) -> &VecMap<NodeId, Rates> {
+        &self.rates
+    }
+
+    pub(super) fn on_rates(&mut self, rates: VecMap<NodeId, Rates>) {
+        self.rates = rates;
+    }
+
+    /// The lossy paths that a leader has lately named.
+    pub(super) fn told(&self, now: Instant) -> &[PathLoss] {
+        if now.since(self.told.1) < self.timing.dead { &self.told.0 } else { &[] }
+    }
+
+    pub(super) fn on_told(&mut self, now: Instant, lossy: Vec<PathLoss>) {
+        self.told = (lossy, now);
     }
 
     /// Takes the transport's newest findings.
@@ -110,7 +132,10 @@ impl Paths {
 
     pub(super) fn reach(&self, now: Instant, config: &Config) -> Reach {
         let with = |state| config.nodes.keys().copied().filter(move |node| self.lasts(now, *node, state));
+        let lossy = self.rates.iter().filter(|(_, rates)| rates.loss.0 > 0);
+        let own = lossy.map(|(to, rates)| PathLoss { from: self.me, to: *to, loss: rates.loss });
         Reach {
+            losses: own.chain(self.told(now).iter().filter(|path| path.from != self.me).copied()).collect(),
             reached: with(None).chain(with(Some(PathFault::NoTcp))).collect(),
             lost: with(Some(PathFault::Silent)).collect(),
             without_tcp: with(Some(PathFault::NoTcp)).collect(),

@@ -1,9 +1,12 @@
 //! Tests of the membership core alone: which leases a leader grants, and which nodes it declares dead.
 
+mod paths;
+
 use super::*;
 use crate::raft::Quorum;
 use cluster::FsId;
 use cluster::config::{Applied, Level, PoolCommand};
+use cluster::gauge::PacketLoss;
 use cluster::testing::test_config;
 use std::collections::BTreeMap;
 
@@ -38,13 +41,16 @@ struct Leader {
     clock: u64,
     /// The reports in the heartbeats of some nodes.
     paths: BTreeMap<u32, PathReport>,
+    rates: BTreeMap<u32, VecMap<NodeId, Rates>>,
+    roles: BTreeMap<u32, VecSet<Role>>,
 }
 
 impl Leader {
     fn new(nodes: u32, ready: bool) -> Leader {
         let config = config(nodes);
         let core = Membership::new(NodeId(1), Incarnation(1), None, Arc::new(config.clone()), Timing::default());
-        let mut leader = Leader { core, out: Vec::new(), config, nodes, clock: 0, paths: BTreeMap::new() };
+        let (paths, rates, roles) = Default::default();
+        let mut leader = Leader { core, out: Vec::new(), config, nodes, clock: 0, paths, rates, roles };
         leader.step(0, Input::Tick);
         leader.step(0, Input::Config(Arc::new(leader.config.clone())));
         leader.step(0, Input::Raft(status(5, 1, 1, ready, nodes)));
@@ -69,8 +75,20 @@ impl Leader {
         let sent = Instant(u64::from(from) * 1_000_000_007);
         let (epoch, layer) = (self.config.epoch, Layer::Fs);
         let (stamp, unbound, paths) = (stamp.map(ms), Duration::ZERO, self.paths.get(&from).cloned());
-        let heartbeat =
-            Heartbeat { incarnation: Incarnation(1), term, sent, stamp, unbound, epoch, layer, gone: Vec::new(), paths };
+        let (rates, roles) = (self.rates.get(&from).cloned().unwrap_or_default(), self.roles.get(&from).cloned());
+        let heartbeat = Heartbeat {
+            incarnation: Incarnation(1),
+            term,
+            sent,
+            stamp,
+            unbound,
+            epoch,
+            layer,
+            gone: Vec::new(),
+            paths,
+            rates,
+            roles,
+        };
         self.out.clear();
         self.step(at, Input::Message { from: NodeId(from), wire: Wire::Heartbeat(heartbeat) });
         let grant = self.out.iter().find_map(|o| match o {
@@ -188,7 +206,7 @@ fn after_silence(voters_change: bool, unbound: u64) -> u64 {
     leader.core.step(ms(1), Input::Raft(status(6, 2, 1, false, 3)), &mut leader.out);
     let (epoch, lease) = (leader.config.epoch, Duration::from_secs(2));
     let (incarnation, sent, stamp) = (Incarnation(1), ms(1), Instant(7));
-    let grant = Wire::Grant(Grant { term: 6, incarnation, sent, lease, stamp, epoch, recovered: Layer::Fs });
+    let grant = Wire::Grant(Grant { term: 6, incarnation, sent, lease, stamp, epoch, recovered: Layer::Fs, lossy: Vec::new() });
     leader.step(1000, Input::Message { from: NodeId(2), wire: grant });
     if voters_change {
         leader.step(2400, Input::Raft(status(6, 2, 1, false, 2)));
@@ -206,6 +224,8 @@ fn after_silence(voters_change: bool, unbound: u64) -> u64 {
             layer: Layer::Fs,
             gone: Vec::new(),
             paths: None,
+            rates: VecMap::new(),
+            roles: None,
         };
         leader.out.clear();
         leader.step(now, Input::Message { from: NodeId(3), wire: Wire::Heartbeat(heartbeat) });
@@ -281,6 +301,7 @@ fn a_follower_validates_its_grants() {
             stamp: Instant(77),
             epoch: config.epoch,
             recovered: Layer::Mirror,
+            lossy: Vec::new(),
         })
     };
     let mut give = |core: &mut Membership, at: u64, wire: Wire| {
@@ -381,7 +402,22 @@ fn heartbeats_cross_between_releases() {
     let Ok(Wire::Heartbeat(heartbeat)) = Wire::decode(&postcard::to_allocvec(&earlier).unwrap()) else { panic!("no heartbeat") };
     assert_eq!((&heartbeat.gone, &heartbeat.paths), (&earlier.8, &None));
     let paths = Some(PathReport { silent: [NodeId(4)].into(), ..PathReport::default() });
-    let wire = Wire::Heartbeat(Heartbeat { paths, ..heartbeat });
+    let with_paths = (earlier, paths.clone());
+    let heartbeat = Heartbeat { paths, ..heartbeat };
+    assert_eq!(Wire::decode(&postcard::to_allocvec(&with_paths).unwrap()), Ok(Wire::Heartbeat(heartbeat.clone())));
+    let (rates, roles) = ([(NodeId(4), Rates { loss: PacketLoss(40), kb_per_s: 7 })].into(), Some([Role::Mounts].into()));
+    let wire = Wire::Heartbeat(Heartbeat { rates, roles, ..heartbeat });
+    let bytes = postcard::to_allocvec(&wire).unwrap();
+    assert_eq!(postcard::from_bytes(&bytes), Ok(with_paths.0.clone()));
+    assert_eq!((postcard::from_bytes(&bytes), Wire::decode(&bytes)), (Ok(with_paths), Ok(wire)));
+}
+
+#[test]
+fn grants_cross_between_releases() {
+    let earlier = (1u8, 5u64, Incarnation(2), ms(1), Duration::from_secs(2), ms(2), Epoch(3), Layer::Fs);
+    let Ok(Wire::Grant(grant)) = Wire::decode(&postcard::to_allocvec(&earlier).unwrap()) else { panic!("no grant") };
+    assert_eq!((grant.recovered, &grant.lossy[..]), (Layer::Fs, &[][..]));
+    let wire = Wire::Grant(Grant { lossy: vec![PathLoss { from: NodeId(1), to: NodeId(2), loss: PacketLoss(40) }], ..grant });
     let bytes = postcard::to_allocvec(&wire).unwrap();
     assert_eq!((postcard::from_bytes(&bytes), Wire::decode(&bytes)), (Ok(earlier), Ok(wire)));
 }

@@ -19,7 +19,7 @@ use crate::raft::{Quorum, RaftCore, RaftTiming, RaftWire, Work, digest};
 use crate::store::{Batch, Store, StoreError};
 use cluster::config::{Applied, Command, Config};
 use cluster::ids::{Epoch, Incarnation, NodeId};
-use cluster::node::{Cluster, Findings, Layer, LostState, Obstacle, ProposeError, View};
+use cluster::node::{Cluster, Findings, Layer, LostState, Obstacle, ProposeError, Role, View};
 use cluster::roll::{PeerAddr, Roll};
 use cluster::shell::clock::Clock;
 use cluster::time::Instant;
@@ -262,6 +262,10 @@ impl Cluster for ClusterNode {
         self.shared.step(Input::Restarting(node));
     }
 
+    fn set_role(&self, role: Role, has: bool) {
+        self.shared.step(Input::Role(role, has));
+    }
+
     fn finish(&self, epoch: Epoch, layer: Layer) {
         self.shared.step(Input::Finish { epoch, layer });
     }
@@ -363,6 +367,10 @@ impl Shared {
         let faults = self.transport.path_faults();
         if *self.membership.lock().path_faults() != faults {
             self.step(Input::Paths(faults));
+        }
+        let rates = self.transport.path_rates();
+        if *self.membership.lock().path_rates() != rates {
+            self.step(Input::Rates(rates));
         }
     }
 

@@ -1,5 +1,7 @@
 //! Whole nodes over the simulated network: elections, epochs, leases and restarts.
 
+mod links;
+
 use bytes::Bytes;
 use cluster::Timing;
 use cluster::config::{Applied, Command};
@@ -638,11 +640,15 @@ impl World {
         self.until("time passes", |_| tokio::time::Instant::now() >= end).await;
     }
 
-    /// Gives a node the only copy of some data.
+    /// Gives a node the only copy of some data. The others get empty disks, so that they may keep the leadership.
     async fn store_only_on(&self, node: u32) {
         let disk = Command::DiskAdd { node: NodeId(node), uuid: [1; 16], blocks: 1 << 20 };
         for command in [disk, Command::FsCreate { name: "fs".into(), uuid: [1; 16], copies: 1, blocks: None }] {
             self.nodes[&node].propose(command).await.unwrap();
+        }
+        for other in self.nodes.keys().filter(|other| **other != node) {
+            let disk = Command::DiskAdd { node: NodeId(*other), uuid: [1 + *other as u8; 16], blocks: 1 << 20 };
+            self.nodes[&node].propose(disk).await.unwrap();
         }
         self.settled(self.nodes.len()).await;
     }
