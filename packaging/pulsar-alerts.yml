@@ -95,6 +95,14 @@ groups:
           summary: Cluster {{ $labels.cluster }} has the problem {{ $labels.code }}.
           description: Run 'pulsar status'. It names the cause and the remedy.
 
+      - alert: PulsarPathLossy
+        expr: avg_over_time(pulsar_path_loss_ratio[10m]) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.peer }} misses packets of node {{ $labels.node }}.
+          description: Check the cable, the network card and the switch port of the node that such paths share.
+
       - alert: PulsarCopiesBehind
         expr: max by (cluster) (pulsar_copies_behind) > 0
         for: 12h

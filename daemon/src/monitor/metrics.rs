@@ -143,6 +143,10 @@ fn of_node(out: &mut Metrics, status: &Status, work: &Work) {
     out.gauge("stalled_seconds", "How long some work has made no progress; 0 below 10 s.", &me, status.stalled_s);
     out.gauge("dirty_bytes", "Written data that is not yet on the disks.", &me, status.dirty_bytes);
     out.gauge("cached_bytes", "Data in the block cache.", &me, status.cached_bytes);
+    for (peer, percent) in status.nodes.iter().filter_map(|peer| Some((&*peer.name, peer.loss_percent?))) {
+        let mut loss = out.metric("gauge", "path_loss_ratio", "The share of this node's packets that the peer misses.");
+        loss.sample("", &[cluster, node, ("peer", peer)], f64::from(percent) / 100.0);
+    }
     for disk in status.disks.iter().filter(|disk| disk.node == status.node) {
         let Some(errors) = disk.facts.errors else { continue };
         for (kind, count) in [("read", errors.read), ("write", errors.write), ("damaged", errors.damaged)] {
@@ -168,6 +172,14 @@ mod tests {
     use super::*;
     use node::report::status::assess;
     use node::testing::{facts, three, view};
+
+    #[test]
+    fn each_path_has_a_rate() {
+        let mut status = assess(&view(three()), &facts());
+        status.nodes[1].loss_percent = Some(40);
+        let text = render(&status, &Work::default());
+        assert!(text.contains(r#"node="n1",peer="n2"} 0.4"#) && !text.contains(r#"peer="n1""#), "{text}");
+    }
 
     #[test]
     fn isolated_nodes_report_only_themselves() {

@@ -230,6 +230,9 @@ pub struct NodeStatus {
     /// Whether `pulsar node standby` keeps the services off it.
     #[serde(default)]
     pub standby: bool,
+    /// The percentage of the reporting node's packets that it misses. `None` for the reporting node itself.
+    #[serde(default)]
+    pub loss_percent: Option<u8>,
     /// Its version and its commit.
     #[serde(flatten)]
     pub build: Build,
@@ -494,8 +497,8 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
         let lost_state = facts.findings.get(&view.me).and_then(|own| own.lost_state.as_ref());
         outside::describe(&mut status, facts.is_starting, lost_state);
     }
-    agreement::describe(&mut status, view, facts);
     problems(view, facts, &lost, &mut status.problems);
+    agreement::describe(&mut status, view, facts);
     status.problems.extend(facts.losses.iter().map(lost::problem));
     barred::report(&mut status, &facts.barred);
     stalls::report(&mut status, &facts.stalls);

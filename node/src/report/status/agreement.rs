@@ -1,6 +1,7 @@
-//! Problems that show only when the nodes compare their findings: broken paths, and configurations that differ.
+//! Problems that show only when the nodes compare their findings: broken and lossy paths, and configurations that differ.
 
 use super::{Facts, Level, Problem, Status, list, node_name};
+use cluster::gauge::PacketLoss;
 use cluster::node::Findings;
 use cluster::{Config, NodeId, VecMap, VecSet, View};
 
@@ -8,20 +9,34 @@ use cluster::{Config, NodeId, VecMap, VecSet, View};
 pub(super) fn describe(status: &mut Status, view: &View, facts: &Facts) {
     let config = &*view.config;
     let broken = broken_pairs(view.me, status.current, config, &facts.findings);
+    let losses = losses(&facts.findings);
+    for node in &mut status.nodes {
+        let is_measured = NodeId(node.id) != view.me && facts.findings.contains_key(&view.me);
+        node.loss_percent = is_measured.then(|| losses.get(&(view.me, NodeId(node.id))).map_or(0, |loss| loss.0));
+    }
+    let lossy = lossy_groups(config, losses, &facts.findings);
+    let with_lossy_path = || lossy.iter().flatten().flat_map(|((a, b), _)| [*a, *b]);
+    if facts.leader.is_some() && with_lossy_path().any(|node| node == view.me) && !view.member {
+        for problem in status.problems.iter_mut().filter(|problem| problem.code == "cut_off") {
+            problem.what = format!("node {} stays outside the cluster, because its paths lose packets", status.node);
+            problem.action = "repair its link; this node then rejoins by itself".into();
+        }
+    }
     if facts.leader.is_some() && broken.iter().any(|(a, b)| view.me == *a || view.me == *b) {
         for problem in status.problems.iter_mut().filter(|problem| problem.code == "cut_off") {
             problem.what = format!("node {} stays outside the cluster, because it cannot reach all other nodes", status.node);
             problem.action = "repair the broken path; this node then rejoins by itself".into();
         }
     }
-    for node in broken.iter().flat_map(|(a, b)| [*a, *b]) {
+    for node in broken.iter().flat_map(|(a, b)| [*a, *b]).chain(with_lossy_path()) {
         let down = format!("node {} is down", place(config, node));
         for problem in status.problems.iter_mut().filter(|problem| problem.what == down) {
             problem.what = format!("node {} runs, but stays outside the cluster", place(config, node));
-            problem.action = "repair the broken path; the node then rejoins by itself".into();
+            problem.action = "repair its paths; the node then rejoins by itself".into();
         }
     }
     status.problems.extend(broken.iter().map(|pair| path_broken(config, *pair)));
+    status.problems.extend(lossy.iter().map(|paths| path_lossy(config, paths)));
     let without_tcp = facts.findings.iter().flat_map(|(from, found)| found.reach.without_tcp.iter().map(move |to| (*to, *from)));
     let mut callers: VecMap<NodeId, Vec<String>> = VecMap::new();
     without_tcp.for_each(|(to, from)| callers.entry(to).or_default().push(node_name(config, from)));
@@ -63,6 +78,65 @@ fn path_broken(config: &Config, (a, b): (NodeId, NodeId)) -> Problem {
     }
 }
 
+/// The rates of loss, by sender and receiver.
+type Losses = VecMap<(NodeId, NodeId), PacketLoss>;
+
+/// A sender knows its rates best. The other nodes have them from the leader.
+fn losses(findings: &VecMap<NodeId, Findings>) -> Losses {
+    let all = findings.iter().flat_map(|(node, found)| found.reach.losses.iter().map(move |path| (*node, path)));
+    let best = all.filter(|(node, path)| *node == path.from || !findings.contains_key(&path.from));
+    best.map(|(_, path)| ((path.from, path.to), path.loss)).collect()
+}
+
+/// The node that is an end of most of these paths.
+fn most_shared(paths: &Losses) -> Option<(NodeId, VecSet<NodeId>)> {
+    let mut partners: VecMap<NodeId, VecSet<NodeId>> = VecMap::new();
+    for (a, b) in paths.keys().flat_map(|(from, to)| [(*from, *to), (*to, *from)]) {
+        partners.entry(a).or_default().insert(b);
+    }
+    partners.into_iter().max_by_key(|(_, partners)| partners.len())
+}
+
+/// Groups the lossy paths by the node that they share. A path that has fallen silent is broken, or its node is down.
+fn lossy_groups(config: &Config, mut paths: Losses, findings: &VecMap<NodeId, Findings>) -> Vec<Losses> {
+    paths.retain(|(from, to), loss| {
+        let is_lost = findings.get(from).is_some_and(|found| found.reach.lost.contains(to));
+        *loss >= PacketLoss::NOTABLE && !is_lost && config.nodes.contains_key(from) && config.nodes.contains_key(to)
+    });
+    let mut groups = Vec::new();
+    while let Some((node, _)) = most_shared(&paths) {
+        let (group, rest) = paths.into_iter().partition(|((from, to), _)| *from == node || *to == node);
+        groups.push(group);
+        paths = rest;
+    }
+    groups
+}
+
+fn path_lossy(config: &Config, paths: &Losses) -> Problem {
+    let ends: VecSet<NodeId> = paths.keys().flat_map(|(from, to)| [*from, *to]).collect();
+    let (subject, suspect) = match most_shared(paths).filter(|(_, partners)| partners.len() > 1) {
+        Some((node, _)) => (
+            format!("the link of node {}", place(config, node)),
+            format!("the cable, the network card and the switch port of {}", node_name(config, node)),
+        ),
+        None => (
+            format!("the path between {}", Vec::from_iter(ends.iter().map(|node| place(config, *node))).join(" and ")),
+            "the cables, network cards and switches between these two nodes".into(),
+        ),
+    };
+    let rates =
+        paths.iter().map(|((from, to), loss)| format!("{loss} from {} to {}", node_name(config, *from), node_name(config, *to)));
+    let out: Vec<String> = ends.iter().filter(|node| !is_up(config, **node)).map(|node| node_name(config, *node)).collect();
+    let effect =
+        if out.is_empty() { "programs may be slow".into() } else { format!("the cluster continues without {}", list(&out)) };
+    Problem {
+        code: "path_lossy".into(),
+        level: Level::Warning,
+        what: format!("{subject} loses packets ({}); {effect}", Vec::from_iter(rates).join(", ")),
+        action: format!("check {suspect} ('ip -s link' counts a card's errors), and whether the link is full"),
+    }
+}
+
 /// Compares the nodes that have applied the same number of changes.
 fn config_differs(config: &Config, findings: &VecMap<NodeId, Findings>) -> Option<Problem> {
     let mut states: VecMap<_, VecMap<_, Vec<String>>> = VecMap::new();
@@ -85,7 +159,7 @@ mod tests {
     use super::*;
     use crate::report::status::assess;
     use crate::testing::{facts, three, view};
-    use cluster::node::{Digest, Reach};
+    use cluster::node::{Digest, PathLoss, Reach};
 
     fn reach(reached: &[u32], lost: &[u32]) -> Findings {
         let set = |nodes: &[u32]| nodes.iter().copied().map(NodeId).collect();
@@ -116,6 +190,38 @@ mod tests {
         assert!(problem(&outside, [reach(&[2], &[3])], "path_broken").unwrap().what.contains("n3"));
         assert!(problem(&outside, [reach(&[2], &[3])], "cut_off").unwrap().what.contains("stays outside"));
         assert_eq!(problem(&outside, [reach(&[], &[2, 3])], "path_broken"), None, "n1 is simply cut off");
+    }
+
+    fn losing(paths: &[(u32, u32, u8)]) -> Findings {
+        let path = |&(from, to, loss): &(u32, u32, u8)| PathLoss { from: NodeId(from), to: NodeId(to), loss: PacketLoss(loss) };
+        Findings { reach: Reach { losses: paths.iter().map(path).collect(), ..Reach::default() }, ..Findings::default() }
+    }
+
+    #[test]
+    fn status_names_the_lossy_link() {
+        let what = |findings: [Findings; 2]| problem(&view(three()), findings, "path_lossy").map(|found| found.what);
+        assert_eq!(what([losing(&[(1, 3, 4)]), losing(&[])]), None);
+        assert_eq!(what([losing(&[(2, 3, 40)]), losing(&[])]), None, "n2 knows better");
+        assert_eq!(
+            what([losing(&[(1, 2, 15)]), losing(&[])]).unwrap(),
+            "the path between n1 (10.0.0.1:7440) and n2 (10.0.0.2:7440) loses packets (15 % from n1 to n2); programs may be slow"
+        );
+        let mut config = three();
+        config.nodes.get_mut(&NodeId(3)).unwrap().up = false;
+        let findings = [losing(&[(3, 1, 40), (3, 2, 38)]), losing(&[])];
+        assert_eq!(
+            problem(&view(config.clone()), findings.clone(), "path_lossy").unwrap().what,
+            "the link of node n3 (10.0.0.3:7440) loses packets (40 % from n3 to n1, 38 % from n3 to n2); the cluster continues without n3"
+        );
+        assert!(problem(&view(config), findings, "node_down").unwrap().what.contains("runs, but stays outside"));
+    }
+
+    #[test]
+    fn an_excluded_node_names_its_link() {
+        let outside = View { member: false, ..view(three()) };
+        let findings = [losing(&[(2, 1, 40), (3, 1, 40)])];
+        assert!(problem(&outside, findings.clone(), "path_lossy").unwrap().what.starts_with("the link of node n1"));
+        assert!(problem(&outside, findings, "cut_off").unwrap().what.contains("lose packets"));
     }
 
     #[test]

@@ -20,6 +20,7 @@ pub(super) fn nodes(config: &Config, facts: &Facts) -> Vec<NodeStatus> {
         incarnation: n.incarnation.0,
         leaving: n.leaving,
         standby: false,
+        loss_percent: None,
         build: facts.builds.get(id).cloned().unwrap_or_default(),
         labels: config.placement.labels.get(id).cloned().unwrap_or_default(),
         drain: config.has_drain(Drainee::Node(*id)).then(|| drain_state(config, Drainee::Node(*id))),

@@ -1,4 +1,4 @@
-//! Clusters in which two nodes lose only each other. The tests need root and /dev/fuse. `ci` runs them.
+//! Clusters in which two nodes lose only each other, or a link loses packets. The tests need root and /dev/fuse. `ci` runs them.
 
 use harness::cluster::{Options, RealCluster, sh, within};
 use serde_json::Value;
@@ -38,4 +38,37 @@ fn writers_continue_when_two_followers_part() {
     cluster.verb("heal", &[a]);
     cluster.wait_healthy();
     sh(&cluster.mount(leaves), &format!("seq 200000 | cmp - from-{leader}; cmp from-{leader} from-{stays}"));
+}
+
+#[test]
+#[ignore = "long: needs root and /dev/fuse"]
+fn a_leader_with_a_bad_cable_leaves() {
+    let cluster = RealCluster::up(&Options { netns: true, ..Options::default() });
+    cluster.wait_healthy();
+    let before = cluster.status(1).expect("a status");
+    let mut nodes = [1, 2, 3];
+    nodes.sort_by_key(|node| before["leader"] != format!("n{node}"));
+    let [sick, a, b] = nodes;
+    let nft = |rules: &str| cluster.dev(&["exec", &sick.to_string(), "--", "nft", rules]);
+    nft("add table inet cable; add chain inet cable in { type filter hook input priority 0; }");
+    nft("add rule inet cable in iifname eth0 numgen random mod 100 < 40 drop");
+    cluster.wait_status(a, "the sick node is out", LIMIT, |status| status["nodes"][sick - 1]["up"] == false);
+    for node in [a, b] {
+        let mount = cluster.mount(node);
+        within(LIMIT, "a writer", move || sh(&mount, &format!("seq 200000 | dd of=from-{node} conv=fsync status=none")));
+    }
+    for node in nodes {
+        cluster.wait_status(node, "the lossy link", LIMIT, |status| {
+            let names = |what: &str| what.starts_with(&format!("the link of node n{sick} ("));
+            let mut problems = status["problems"].as_array().into_iter().flatten();
+            problems.any(|problem| problem["code"] == "path_lossy" && problem["what"].as_str().is_some_and(names))
+        });
+    }
+    std::thread::sleep(Duration::from_secs(10));
+    let life = |status: &Value, node: usize| status["nodes"][node - 1]["incarnation"].clone();
+    let after = cluster.status(a).expect("a status");
+    assert_eq!(nodes.map(|node| life(&after, node)), nodes.map(|node| life(&before, node)), "no node has left and returned");
+    nft("delete table inet cable");
+    cluster.wait_healthy();
+    sh(&cluster.mount(sick), &format!("seq 200000 | cmp - from-{a}; cmp from-{a} from-{b}"));
 }
