@@ -5,6 +5,7 @@
 //! Invariants:
 //! - Missing copies get their space first.
 //! - A new mirror takes no more from what the pool can deliver than its own size. So a file system gets what `df` has promised.
+//! - No mirror gets a number of 2^24 or above. The log cannot refuse that, because its commands must keep their meaning.
 
 use super::draft::{Draft, Place, regions_of};
 use super::space::{Rooms, power_below};
@@ -19,6 +20,11 @@ const PARTS_MAX: u64 = 256;
 const PARTS_MIN: u64 = 16;
 /// Structures and data use different regions, and a small file wants both in one mirror.
 const REGIONS_MIN: u64 = 2;
+
+/// The top byte of an inode's number names its snapshot, so a mirror's number has 24 bits.
+const MIRROR_NUMBERS: u32 = 1 << 24;
+/// The most numbers that one command takes. The old planners choose theirs inside the log.
+const NUMBERS_MARGIN: u32 = 1 << 20;
 
 /// The regions that each pair of nodes has in common mirrors.
 type Pairs = VecMap<(NodeId, NodeId), u64>;
@@ -39,6 +45,16 @@ pub struct NewFs {
 }
 
 impl Config {
+    /// Whether a new mirror can get a number. The cluster never reuses one.
+    pub(super) fn has_mirror_numbers(&self) -> bool {
+        self.next.mirror < MIRROR_NUMBERS - NUMBERS_MARGIN
+    }
+
+    fn require_mirror_numbers(&self) -> Result<(), String> {
+        let refusal = "this cluster has used up its numbers for mirrors; copy the data to a new cluster with 'pulsar replicate'";
+        if self.has_mirror_numbers() { Ok(()) } else { Err(refusal.into()) }
+    }
+
     /// The number of mirrors by which a file system of this many blocks grows, and the number of regions in each. All disks share
     /// the work, and a small file system doubles.
     pub(super) fn extension(&self, blocks: u64) -> (u64, u64) {
@@ -55,6 +71,7 @@ impl Config {
 
 /// The command that gives a pooled file system more mirrors; `None` if it can get none.
 pub fn growth(config: &Config, fs: FsId) -> Option<Command> {
+    config.require_mirror_numbers().ok()?;
     if !config.is_planned() {
         return Some(Command::Pool(PoolCommand::Extend(fs, config.filesystems.get(&fs)?.mirrors.len() as u32)));
     }
@@ -69,6 +86,7 @@ pub fn growth(config: &Config, fs: FsId) -> Option<Command> {
 /// If the cluster has no room for it. The text says what to do.
 pub fn creation(config: &Config, new: &NewFs) -> Result<Command, String> {
     let NewFs { name, uuid, copies, sizing, spread } = new.clone();
+    config.require_mirror_numbers()?;
     if !config.is_planned() {
         return Ok(match sizing {
             Sizing::Pooled(limit) => Command::Pool(PoolCommand::Create { name, uuid, copies, limit }),
@@ -100,6 +118,7 @@ pub fn creation(config: &Config, new: &NewFs) -> Result<Command, String> {
 pub fn enlargement(config: &Config, fs: FsId, blocks: Option<u64>) -> Result<Command, String> {
     let info =
         config.filesystems.get(&fs).filter(|info| info.formatted).ok_or_else(|| format!("there is no file system {fs}"))?;
+    config.require_mirror_numbers()?;
     if !config.is_planned() {
         return Ok(Command::FsGrow { fs, mirrors: info.mirrors.len() as u32, blocks });
     }
@@ -176,7 +195,7 @@ impl Draft {
             let disks: Vec<_> = mirror.members.iter().map(|copy| copy.disk).collect();
             self.note_pairs(&mut pairs, &disks, u64::from(mirror.blocks) / REGION);
         }
-        for _ in 0..count {
+        for _ in 0..count.min(NUMBERS_MARGIN.into()) {
             let sizes = std::iter::successors(Some(power_below(size.min(total))), |size| Some(size / 2));
             let found = sizes.take_while(|size| *size > 0).find_map(|size| Some((size, self.lay_out(fs, size, &pairs)?)));
             let Some((size, places)) = found else { return };

@@ -152,7 +152,8 @@ fn spend(rooms: &mut VecMap<NodeId, u64>, regions: u64, copies: usize) {
 impl Config {
     /// The number of blocks that a file system can still take from the pool.
     pub fn room_for(&self, fs: FsId) -> u64 {
-        let (Some(allowed), Some(info)) = (self.allowed_regions(fs), self.filesystems.get(&fs)) else { return 0 };
+        let allowed = self.allowed_regions(fs).filter(|_| self.has_mirror_numbers());
+        let (Some(allowed), Some(info)) = (allowed, self.filesystems.get(&fs)) else { return 0 };
         allowed.min(Space::of(self).rooms(self, fs).deliverable(info.copies.into())) * REGION
     }
 }

@@ -396,3 +396,19 @@ fn plans_are_safe_and_end() {
         }
     }
 }
+
+/// From 2^24 on, the inodes of a mirror would look like those of a snapshot.
+#[test]
+fn mirror_numbers_stay_below_the_slots() {
+    for level in [Level::POOL, Level::OWN] {
+        let mut config = cluster(&[LARGE; 3], level);
+        create(&mut config, Sizing::Pooled(None), None).unwrap();
+        let reserved = create(&mut config, Sizing::Reserved(Some(REGION)), None).unwrap();
+        config.next.mirror = (1 << 24) - 1;
+        assert!(!grow(&mut config, FS));
+        assert_eq!(config.room_for(FS), 0, "`df` must promise nothing");
+        for refusal in [create(&mut config, Sizing::Pooled(None), None).err(), enlargement(&config, reserved, None).err()] {
+            assert!(refusal.is_some_and(|why| why.contains("numbers")));
+        }
+    }
+}
