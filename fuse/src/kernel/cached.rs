@@ -110,8 +110,9 @@ pub(crate) enum ReplyKind {
     New,
 }
 
-/// A timestamp, in units of 10 ms since the table was created; 0: never.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+/// A timestamp, in units of 10 ms since the table was created; 0: never. It wraps after 497 days. An event of that age then looks
+/// recent for a moment, which only makes the table more careful.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Stamp(u32);
 
 /// Stands in `Inode::sent` for more than one thread.
@@ -478,12 +479,14 @@ impl KernelCache {
     }
 
     fn stamp(&self) -> Stamp {
-        Stamp(u32::try_from(self.since.elapsed().as_millis() / STAMP_MS + 1).unwrap_or(u32::MAX))
+        Stamp((self.since.elapsed().as_millis() / STAMP_MS % u128::from(u32::MAX)) as u32 + 1)
     }
 
     /// The time since an event; `None` if it never happened.
     fn elapsed(&self, stamp: Stamp) -> Option<Duration> {
-        let past = self.stamp().0.saturating_sub(stamp.0);
+        let now = self.stamp().0;
+        // The count skips 0.
+        let past = now.wrapping_sub(stamp.0) - u32::from(now < stamp.0);
         (stamp != Stamp::default()).then(|| Duration::from_millis(u64::from(past) * STAMP_MS as u64))
     }
 

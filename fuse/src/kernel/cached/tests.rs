@@ -117,6 +117,22 @@ async fn revoked_pages_are_purged_when_idle() {
     assert!(!cache.revoke(7).pages, "a purge is running");
 }
 
+/// A stamp has room for 497 days.
+#[tokio::test(start_paused = true)]
+async fn old_mounts_still_purge_pages() {
+    let cache = KernelCache::new(Arc::default());
+    cache.record(cache.begin(), 7, look_up(1, 1), TTL);
+    tokio::time::advance(STAMP * (u32::MAX - 2)).await;
+    for _ in 0..3 {
+        cache.record(cache.begin(), 7, answer(1, 1), TTL);
+        cache.record_pages(7, 1, 1);
+        let revocation = cache.revoke(7).revocation;
+        assert_eq!(cache.refresh(7, revocation, || true), Refresh::Later(ASKS_AGAIN));
+        tokio::time::advance(ASKS_AGAIN).await;
+        assert_eq!(cache.refresh(7, revocation, || false), Refresh::Later(BUSY), "only the busy mount delays the purge");
+    }
+}
+
 #[test]
 fn cached_access_lists_are_always_invalidated() {
     let cache = KernelCache::new(Arc::default());
