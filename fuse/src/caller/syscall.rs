@@ -10,11 +10,14 @@
 //! `/proc/TID/syscall` shows which call that is. (If the request is asynchronous, its thread may look as if it ran forever. That
 //! counts as no call.)
 //!
+//! A read of `/proc/TID/cmdline` waits for the lock of the caller's memory. Another thread of the caller can hold that while it
+//! waits for the mount. So the daemon reads that file only if the caller has one thread.
+//!
 //! Excludes: threads that cannot be seen from here (in another process namespace, or if the daemon may not look at other
 //! processes).
 
 use super::Thread;
-use linux::procfs;
+use linux::procfs::{self, Status};
 use nix::libc;
 use std::time::Duration;
 
@@ -195,7 +198,7 @@ impl Thread {
 
     /// Whether this is a kernel thread, such as one of the kernel's file server.
     pub(crate) fn is_kernel(self) -> bool {
-        procfs::read(self.0, "cmdline").is_some_and(|line| line.is_empty())
+        Status::of(self.0).is_some_and(|status| status.field("VmSize").next().is_none())
     }
 
     /// Whether the thread belongs to the program `umount`.
@@ -203,9 +206,10 @@ impl Thread {
         self.runs("umount")
     }
 
-    /// The command line, with a NUL after each word, if the thread belongs to this program.
+    /// The command line, with a NUL after each word, if the thread is the only one of this program.
     pub(crate) fn arguments_of(self, program: &str) -> Option<Vec<u8>> {
-        self.runs(program).then(|| procfs::read(self.0, "cmdline"))?
+        let is_alone = || Status::of(self.0).is_some_and(|status| status.number("Threads", 0) == Some(1));
+        (self.runs(program) && is_alone()).then(|| procfs::read(self.0, "cmdline"))?
     }
 
     fn runs(self, program: &str) -> bool {
@@ -216,6 +220,42 @@ impl Thread {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A read of a caller's memory waits for a lock that the caller's other threads can hold while they wait for the mount. This
+    /// child has unmapped its command line, so such a read would give the wrong answer.
+    #[test]
+    fn kernel_threads_show_without_their_memory() {
+        let stat = String::from_utf8(procfs::read(std::process::id(), "stat").unwrap()).unwrap();
+        let fields: Vec<&str> = stat.rsplit_once(')').unwrap().1.split_whitespace().collect();
+        // These are `arg_start` and `arg_end` in proc_pid_stat(5). No page is larger than 64 KiB.
+        let [start, end] = [48, 49].map(|field| fields[field - 3].parse::<usize>().unwrap());
+        let start = start & !0xffff;
+        // SAFETY: the child makes only system calls, and runs on the stack of this thread, which is not the unmapped one.
+        let child = std::thread::spawn(move || unsafe {
+            let child = libc::fork();
+            if child == 0 {
+                libc::syscall(libc::SYS_close_range, 0, u32::MAX, 0);
+                libc::syscall(libc::SYS_munmap, start, end - start);
+                libc::sleep(60);
+                libc::_exit(0);
+            }
+            child
+        });
+        let child = nix::unistd::Pid::from_raw(child.join().unwrap());
+        let thread = Thread(child.as_raw().try_into().unwrap());
+        while procfs::read(thread.0, "cmdline").is_some_and(|line| !line.is_empty()) {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        let is_kernel = thread.is_kernel();
+        nix::sys::signal::kill(child, nix::sys::signal::SIGKILL).unwrap();
+        nix::sys::wait::waitpid(child, None).unwrap();
+        assert!(!is_kernel);
+        let first = Thread(2);
+        assert_eq!(first.is_kernel(), first.runs("kthreadd"));
+        let own = Thread(std::process::id());
+        let asked = std::thread::spawn(move || own.arguments_of(&own.program().unwrap()));
+        assert_eq!(asked.join().unwrap(), None, "this process has several threads");
+    }
 
     #[test]
     fn only_the_nearest_caller_counts() {
