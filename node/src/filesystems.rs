@@ -44,11 +44,8 @@ impl Node {
         let opened = open.get_or_try_init(async || {
             let host = self.host.clone();
             let fs = Arc::new(FileSystem::mount(Arc::new(self.sld.disk(id)), Arc::new(move || time(host.wall_ns()))).await?);
-            let notices = self.notices();
-            fs.on_recall(Box::new(move || {
-                let notices = notices.clone();
-                Box::pin(async move { notices.tell(Notice::Recall(id).object()).await })
-            }));
+            fs.on_recall(self.announcer(Notice::Recall(id)));
+            self.sld.disk(id).on_lack(self.announcer(Notice::Free(id)));
             self.spawn(prefetch(fs.clone(), id, self.cluster.view()));
             fs::Result::Ok(fs)
         });
@@ -72,6 +69,15 @@ impl Node {
                 tracing::warn!(%error, "cannot flush all data written on this node");
             }
         }
+    }
+
+    /// Gives the space of this node's removed files to all nodes.
+    pub(crate) async fn free_for_others(&self, id: FsId) {
+        let Some(fs) = self.open.lock().get(&id).and_then(|fs| fs.get().cloned()) else { return };
+        let disk = self.sld.disk(id);
+        fs.free_for_others().await;
+        // This fails only while the node stops, and the stop flushes everything.
+        let _ = disk.flush_frees().await;
     }
 
     /// Makes the changes of all nodes durable.

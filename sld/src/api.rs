@@ -504,6 +504,16 @@ pub trait Disk: Any + Send + Sync {
     /// Space of the file system. Returns within seconds, even if mirrors are unreachable.
     fn usage(&self) -> BoxFuture<'_, Result<Usage, DiskError>>;
 
+    /// Makes the other nodes free their removed files, and waits a limited time for that. `alloc` does so by itself.
+    fn recall_frees(&self) -> BoxFuture<'_, Result<(), DiskError>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    /// Whether so many blocks are free. If they are not, it recalls the other nodes' frees while the free space grows.
+    fn has_room(&self, blocks: u64) -> BoxFuture<'_, Result<bool, DiskError>> {
+        Box::pin(async move { Ok(blocks <= self.usage().await?.free) })
+    }
+
     /// Tags of blocks as they are on the disks, for the collector and the checker. See `mirror::Mirrors::tags`.
     /// The blocks of a mirror that has gone back to the pool count as free.
     fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>>;

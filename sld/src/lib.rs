@@ -19,6 +19,6 @@ pub use api::{
 pub use mirror::{BlockRead, Kind, Newer, Tag, Version};
 pub use shell::meters;
 pub use shell::{
-    Bequest, Claim, Forfeit, Grant, Heed, LockUse, Locks, LostLocks, Notices, Options, Promise, PulsarDisk, ReleaseError, Return,
-    Sld, Status, Witnesses,
+    Bequest, Claim, Forfeit, Grant, Heed, LockUse, Locks, LostLocks, Notices, Options, Promise, PulsarDisk, Recall, ReleaseError,
+    Return, Sld, Status, Witnesses,
 };

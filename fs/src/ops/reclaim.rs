@@ -41,6 +41,8 @@ const MOMENT: Duration = Duration::from_secs(1);
 const PORTION: Duration = Duration::from_millis(100);
 /// How often an operation above a quota waits so long. The removed files may belong to other accounts.
 const PORTIONS_MAX: u32 = 30;
+/// How long another node waits for one step of the freeing. That node may hold a token which the step needs.
+const STEP_TIME_MAX: Duration = Duration::from_secs(3);
 /// Number of times that an operation restarts after the node was cut off in the middle of it.
 const LOST_MAX: u32 = 64;
 /// Polling interval while this node does not know which inodes other nodes have open.
@@ -79,6 +81,8 @@ pub(crate) struct Removed {
     owner: AsyncMutex<()>,
     /// Held in `free_gently`, so that a second caller does not fill the pauses of the first.
     pub(super) pace: AsyncMutex<()>,
+    /// Held in `free_for_others`, so that a second caller misses no file that the first is closing.
+    recalled: AsyncMutex<()>,
 }
 
 /// The blocks in an inode's chain of extended attributes.
@@ -147,6 +151,19 @@ impl FileSystem {
                 any = true;
             }
             any
+        })
+    }
+
+    /// Frees all removed and replaced files at full speed, because another node lacks space. Gives up if a step stands still.
+    pub fn free_for_others(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let _one = self.removed.recalled.lock().await;
+            if self.lingers() {
+                // A close that is cancelled leaves its file to the collector, so it has a task of its own.
+                let fs = self.clone();
+                let _ = timeout(STEP_TIME_MAX, tokio::spawn(async move { fs.let_go(true).await })).await;
+            }
+            while timeout(STEP_TIME_MAX, self.free_next(1)).await.is_ok_and(|turn| turn != Turn::Idle) {}
         })
     }
 

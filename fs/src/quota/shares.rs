@@ -7,10 +7,10 @@ use crate::charges::{Amount, Demand, Transfer, Who};
 use crate::error::{FsError, Result};
 use crate::ops::FileSystem;
 use crate::planted::{self, Bug};
-use crate::store::shares::{Recall, Unsettled, add_recent};
+use crate::store::shares::{Unsettled, add_recent};
 use cluster::BoxFuture;
 use cluster::config::Life;
-use sld::{DiskError, FlushTarget, Mode};
+use sld::{DiskError, FlushTarget, Mode, Recall};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -23,6 +23,8 @@ const ENDLESS: i64 = i64::MAX / 2;
 const SHARES_MAX: usize = 36;
 /// How long a node frees its removed files before it returns its shares.
 const FREEING: Duration = Duration::from_millis(200);
+/// How long a node at a limit waits for the others to free their removed files. Those may belong to other accounts.
+const FREEING_ELSEWHERE: Duration = Duration::from_secs(3);
 /// How often a node recalls the shares of others that keep taking new ones.
 const RECALLS_MAX: u32 = 8;
 /// A node closes its slot after this time without a change. Its crash then costs no count.
@@ -71,7 +73,7 @@ enum Visit {
 }
 
 impl FileSystem {
-    /// Sets the function that recalls the shares of the other nodes.
+    /// Sets the function that makes all other nodes call `return_shares`.
     pub fn on_recall(&self, recall: Recall) {
         let _ = self.shares.recall.set(recall);
     }
@@ -92,7 +94,7 @@ impl FileSystem {
 
     /// Gets the shares for a demand. The caller must hold no token.
     pub(crate) async fn refill(&self, demand: &Demand) -> Result<()> {
-        let mut recalls = 0;
+        let (mut recalls, mut has_freed) = (0, false);
         loop {
             let (accounts, is_taken) = match self.visit_ledger(demand).await {
                 Ok(Visit::Covered) => return Ok(()),
@@ -105,10 +107,14 @@ impl FileSystem {
                 Err(error) => return Err(error),
             };
             // Only a recall shows the removals on other nodes.
-            let is_current = recalls > 0 || accounts.iter().any(|who| self.shares.state.lock().has_refused(*who));
+            let is_current = has_freed || accounts.iter().any(|who| self.shares.state.lock().has_refused(*who));
             if recalls == RECALLS_MAX || is_current && !is_taken {
                 self.shares.state.lock().refuse(accounts);
                 return Err(FsError::OverQuota);
+            }
+            if !is_taken {
+                let _ = tokio::time::timeout(FREEING_ELSEWHERE, self.disk().recall_frees()).await;
+                has_freed = true;
             }
             self.recall_from_others().await;
             recalls += 1;

@@ -3,6 +3,7 @@
 pub mod allocator;
 pub mod cache;
 pub mod packed;
+pub mod recalls;
 pub mod search;
 pub mod vetting;
 pub mod writeback;

@@ -5,10 +5,12 @@
 //! 2. New mirrors from the pool.
 //! 3. The node's regions for the other use, and then the regions of other nodes.
 //! 4. A fresh count of the free blocks.
+//! 5. The files that other nodes have removed, but not freed yet. Another round follows.
 //!
 //! Invariants:
 //! - The search ends without space only if the fresh count shows no block that it has not proved unusable, the pool expects
-//!   no room, and the mirrors have stayed the same for the whole round.
+//!   no room, and the mirrors have stayed the same for the whole round. The other nodes have freed their removed files before that
+//!   round, unless the recalls rest (`recalls`).
 //! - The pool does not grow while a mirror is late, because the new mirrors would use the same disks.
 //! - A wish takes no region from another node, and never waits for a change.
 //!
@@ -46,6 +48,8 @@ pub enum Next {
     AwaitPromise,
     /// Wait until copies have vacated more space.
     AwaitPool,
+    /// Make the other nodes free their removed files, and wait a moment for that. The result is `Late` until all have done so.
+    AwaitFrees,
     /// Wait a moment.
     Pause,
     /// Lease a region that no other node has.
@@ -86,7 +90,7 @@ pub enum Found {
     Scraps(u64),
     /// The step has not asked for all regions.
     Unsure,
-    /// A mirror or the token of a region is late, in this step or since an earlier one.
+    /// A mirror, the token of a region or another node's answer is late, in this step or since an earlier one.
     Late(Cause),
 }
 
@@ -109,6 +113,8 @@ pub struct Situation {
     pub is_early: bool,
     /// Some frees of this node are not durable yet.
     pub has_leaving: bool,
+    /// The node may ask the others to free their removed files.
+    pub may_recall: bool,
     /// The node's regions for the other use have free blocks.
     pub has_other_use: bool,
     /// Some mirrors are out of reach.
@@ -128,6 +134,7 @@ pub struct Search {
     asked_at: u64,
     has_flushed: bool,
     has_grown: bool,
+    has_recalled: bool,
     is_in_suspects: bool,
     /// What has held up the search last. It stays the cause during the next round, which only checks whether it is gone.
     obstacle: Option<Cause>,
@@ -143,6 +150,7 @@ impl Search {
 
     /// Chooses the next step, because the node's own regions have no block. `found` is the result of the last step.
     pub fn next(&mut self, found: Found, now: Situation) -> Next {
+        self.has_recalled |= (self.last, found) == (Some(Next::AwaitFrees), Found::Nothing);
         let next = if self.goal == Goal::Wish { self.for_wish(found, now) } else { self.for_need(found, now) };
         let expects_room = now.is_early || now.room_soon > now.room;
         self.obstacle = match found {
@@ -194,9 +202,11 @@ impl Search {
 
     /// Chooses the step after a whole round has found nothing.
     fn last_resort(&self, now: Situation) -> Next {
+        let has_seen_all = !now.has_suspects || self.is_in_suspects;
         match self.goal {
             _ if now.room_soon > now.room => Next::AwaitPool,
-            _ if !now.has_suspects || self.is_in_suspects => Next::Full,
+            _ if has_seen_all && now.may_recall && !self.has_recalled => Next::AwaitFrees,
+            _ if has_seen_all => Next::Full,
             Goal::Repair => Next::EnterSuspects,
             Goal::Blocks | Goal::Wish => Next::OutOfReach,
         }
@@ -224,6 +234,7 @@ impl Search {
             Some(Next::AwaitCluster | Next::Grow) => Cause::Cluster,
             Some(Next::AwaitPromise) => Cause::Promise,
             Some(Next::FlushFrees) => Cause::Writes,
+            Some(Next::AwaitFrees) => Cause::Notice,
             _ => self.obstacle.unwrap_or(Cause::Space),
         }
     }
@@ -264,6 +275,12 @@ mod tests {
     fn a_fresh_count_precedes_the_end() {
         let steps = steps(Found::Nothing, Situation { has_leaving: true, ..with_room() }, 9);
         assert_eq!(steps, [AwaitTurn, Lease, FlushFrees, AwaitTurn, Lease, Grow, Steal, Count, Full]);
+    }
+
+    #[test]
+    fn a_whole_round_follows_the_recall() {
+        let steps = steps(Found::Nothing, Situation { may_recall: true, ..Situation::default() }, 10);
+        assert_eq!(steps, [AwaitTurn, Lease, Steal, Count, AwaitFrees, AwaitTurn, Lease, Steal, Count, Full]);
     }
 
     #[test]

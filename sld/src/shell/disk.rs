@@ -9,6 +9,7 @@ use super::handover::Handovers;
 use super::losses::Losses;
 use super::meters;
 use super::node::{LEASE_POLL, Node};
+use super::recall::Recaller;
 use super::search::Wanted;
 use crate::absence::Courtesy;
 use crate::api::{
@@ -116,6 +117,7 @@ pub(super) struct DiskShared {
     pub(super) leasing: tokio::sync::Mutex<()>,
     /// The configuration that a search has seen last, with the facts that follow from it alone.
     pub(super) planned: Mutex<Option<(Arc<Config>, Situation)>>,
+    pub(super) recaller: Recaller,
 }
 
 impl DiskShared {
@@ -157,6 +159,7 @@ impl DiskShared {
             room: Notify::new(),
             leasing: tokio::sync::Mutex::new(()),
             planned: Mutex::new(None),
+            recaller: Recaller::default(),
         });
         disk.look_around(&node.cluster.view().borrow().config);
         node.spawn(disk.clone().drive());
@@ -792,6 +795,14 @@ impl Disk for PulsarDisk {
 
     fn usage(&self) -> BoxFuture<'_, Result<Usage, DiskError>> {
         Box::pin(self.shared.usage())
+    }
+
+    fn recall_frees(&self) -> BoxFuture<'_, Result<(), DiskError>> {
+        Box::pin(self.shared.recall_frees())
+    }
+
+    fn has_room(&self, blocks: u64) -> BoxFuture<'_, Result<bool, DiskError>> {
+        Box::pin(self.shared.has_room(blocks))
     }
 
     fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {

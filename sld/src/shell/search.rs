@@ -5,7 +5,7 @@ use super::lease::{Asking, Lease, PATIENCE, offers};
 use super::view::is_within_reach;
 use crate::api::{DiskError, Extent, FlushTarget, InWindow, Use};
 use crate::blocks::search::{Found, Goal, Next, Search, Situation};
-use crate::calls::waiting_for;
+use crate::calls::{Cause, waiting_for};
 use crate::tokens::message::region_of;
 use cluster::config::Applied;
 use cluster::{BlockNo, Config, Layer, MirrorId, ProposeError, View};
@@ -55,8 +55,12 @@ impl DiskShared {
     pub(super) async fn search(self: &Arc<Self>, goal: Goal, wanted: Wanted) -> Result<Extent, DiskError> {
         let generation = self.node.look(|t| t.holder.generation());
         let (mut search, mut last, mut turn) = (Search::new(goal), Lease::from(Found::Nothing), None);
+        let mut recall = None;
         loop {
             if let Some(extent) = self.take(wanted, &search) {
+                if recall.is_some() {
+                    self.judge_recall(true);
+                }
                 return Ok(extent);
             }
             // Other nodes may take the new region from now on.
@@ -75,6 +79,11 @@ impl DiskShared {
                     Next::AwaitTurn => turn = Some(self.leasing.lock().await),
                     Next::AwaitPromise => self.pause_after(|view| view.config.revision() > now.entered).await,
                     Next::AwaitPool => self.await_view(|view| view.config != config).await,
+                    Next::AwaitFrees => {
+                        if !self.await_recall(*recall.get_or_insert_with(|| self.request_recall())).await? {
+                            return Ok(Found::Late(Cause::Notice).into());
+                        }
+                    }
                     Next::Pause => self.pause_after(|_| true).await,
                     Next::Lease => return self.lease(wanted, Asking::Politely, &mut search).await,
                     Next::Steal => return self.lease(wanted, Asking::Rudely, &mut search).await,
@@ -84,7 +93,12 @@ impl DiskShared {
                     Next::Count => return self.count(&search).await.map(Lease::from),
                     Next::EnterSuspects => {}
                     Next::OutOfReach => return Err(DiskError::OutOfReach),
-                    Next::Full => return Err(DiskError::NoSpace),
+                    Next::Full => {
+                        if recall.is_some() {
+                            self.judge_recall(false);
+                        }
+                        return Err(DiskError::NoSpace);
+                    }
                 }
                 Ok(Found::Nothing.into())
             };
@@ -134,9 +148,11 @@ impl DiskShared {
             };
             self.planned.lock().insert((config.clone(), planned)).clone()
         });
-        let (is_cut_off, allocator) = (!self.node.serving(), &self.state.lock().allocator);
+        let (is_cut_off, may_recall) = (!self.node.serving(), self.may_recall());
+        let allocator = &self.state.lock().allocator;
         Situation {
             is_cut_off,
+            may_recall,
             entered: allocator.revision(),
             is_withholding: allocator.is_withholding(),
             has_leaving: allocator.has_leaving(),
@@ -177,7 +193,7 @@ impl DiskShared {
     }
 
     /// Makes pending frees durable.
-    async fn flush_freed(&self) -> Result<(), DiskError> {
+    pub(super) async fn flush_freed(&self) -> Result<(), DiskError> {
         let blocks = self.state.lock().wb.freed_blocks();
         let targets: Vec<FlushTarget> = blocks.into_iter().map(FlushTarget::Block).collect();
         match self.flush_under_tokens(&targets).await {

@@ -7,6 +7,7 @@ mod locks;
 mod notices;
 mod pointers;
 mod random;
+mod recalls;
 mod release;
 mod runs;
 mod stories;

@@ -29,6 +29,6 @@ impl FileSystem {
             Ok(()) | Err(DiskError::Lost) => {}
             Err(error) => return Err(error.into()),
         }
-        Ok(wanted <= self.disk().usage().await?.free)
+        Ok(self.disk().has_room(wanted).await?)
     }
 }

@@ -48,3 +48,29 @@ fn nodes_share_the_last_region() {
     together((1..=3).map(|node| (cluster.dir().to_owned(), write(node))).collect());
     sh(cluster.dir(), "umount s1 s2 s3");
 }
+
+/// A replaced file lingers for a moment, and a node frees large files in the background.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn freed_space_serves_other_nodes_at_once() {
+    let cluster = RealCluster::up(&Options::default());
+    pulsar(&cluster, 1, &["mkfs", "small", "--size", "128M"]);
+    let at = |dir: &str| cluster.dir().join(dir).display().to_string();
+    for node in 1..=2 {
+        sh(cluster.dir(), &format!("mkdir s{node}"));
+        pulsar(&cluster, node, &["mount", "small", &at(&format!("s{node}"))]);
+    }
+    let pass_on = |dir: &str, size: &str, fill: &str| {
+        for remove in ["rm old", ": > empty; mv empty old"] {
+            sh(&cluster.dir().join("s1").join(dir), &format!("fallocate -l {size} old; sync old; {remove}"));
+            sh(&cluster.dir().join("s2").join(dir), &format!("{fill} > new; rm new"));
+        }
+    };
+    // Only a large reservation counts the free blocks before it begins.
+    pass_on(".", "100M", "fallocate -l 100M new");
+    pass_on(".", "100M", "fallocate -l 60M new");
+    sh(cluster.dir(), "mkdir s1/limited");
+    pulsar(&cluster, 1, &["quota", "set", &at("s1/limited"), "--size", "8M"]);
+    pass_on("limited", "5M", "head -c 5M /dev/zero");
+    sh(cluster.dir(), "umount s1 s2");
+}

@@ -12,7 +12,7 @@ use sld::calls::Cause;
 use stateright::{Model, Property};
 
 /// After this many steps in a world that stands still, the search must have ended, or must name its obstacle.
-const STEPS_MAX: u8 = 16;
+const STEPS_MAX: u8 = 20;
 const MIRROR: Cause = Cause::Mirror(MirrorId(1));
 const TOKEN: Cause = Cause::Token(ObjectId::Region(1, 0));
 
@@ -25,6 +25,8 @@ pub enum Bug {
     NoRevisions,
     /// The count sees a free block although there is none.
     FalseHope,
+    /// The search asks no other node for its removed files.
+    NoRecall,
 }
 
 /// The bounds of a check.
@@ -45,6 +47,8 @@ enum Block {
     Leaving,
     Unleased,
     Foreign,
+    /// Another node has removed its file, but has not freed it yet.
+    Removed,
     /// The node waits for the token of its region.
     Asked,
     /// The node has its region, and waits for the mirror.
@@ -120,7 +124,8 @@ impl State {
             _ if self.is_withholding => Some(Cause::Promise),
             Block::Loading if self.is_hung => Some(MIRROR),
             Block::Asked if self.is_hung => Some(TOKEN),
-            _ => matches!(self.pool, Pool::Clearing | Pool::Scarce).then_some(Cause::Pool),
+            _ if matches!(self.pool, Pool::Clearing | Pool::Scarce) => Some(Cause::Pool),
+            _ => (self.block == Block::Removed && self.is_hung).then_some(Cause::Notice),
         }
     }
 
@@ -141,6 +146,7 @@ impl State {
             room_soon,
             is_early: room < room_soon,
             has_leaving: self.block == Block::Leaving,
+            may_recall: bug != Some(Bug::NoRecall),
             has_other_use: self.block == Block::OtherUse && !self.is_withholding,
             has_away: self.block == Block::Away,
             has_suspects: self.block == Block::Suspect,
@@ -149,7 +155,7 @@ impl State {
 
     fn is_visible(&self) -> bool {
         match self.block {
-            Block::Nowhere | Block::Leaving | Block::Away => false,
+            Block::Nowhere | Block::Leaving | Block::Removed | Block::Away => false,
             Block::Suspect => self.search.is_in_suspects(),
             _ => true,
         }
@@ -184,6 +190,8 @@ impl State {
             (Next::Lease | Next::Steal, _) => return self.lease(step == Next::Steal, bug),
             (Next::Grow, _) => return self.grow(),
             (Next::Count, _) if self.is_visible() || bug == Some(Bug::FalseHope) => return Found::Something,
+            (Next::AwaitFrees, Block::Removed) if self.is_hung => return Found::Late(Cause::Notice),
+            (Next::AwaitFrees, Block::Removed) => self.block = Block::Foreign,
             (Next::FlushFrees, Block::Leaving) | (Next::Share, Block::OtherUse) => self.block = Block::Mine,
             _ => {}
         }
@@ -236,7 +244,7 @@ impl Model for SpaceModel {
 
     fn init_states(&self) -> Vec<State> {
         use Block::*;
-        let blocks = [Nowhere, OtherUse, Leaving, Unleased, Foreign, Suspect, Away];
+        let blocks = [Nowhere, OtherUse, Leaving, Unleased, Foreign, Removed, Suspect, Away];
         let pools = [Pool::Empty, Pool::Clearing, Pool::Scarce, Pool::Ready];
         let state = |goal, block, pool| State {
             goal,
@@ -302,6 +310,7 @@ impl Model for SpaceModel {
             Property::sometimes("the file system is full", |_, s: &State| s.step == Some(Next::Full) && s.goal == Goal::Blocks),
             Property::sometimes("a repair gets a suspect block", |_, s: &State| s.has_block && s.search.is_in_suspects()),
             Property::sometimes("a mirror holds up a search", |_, s: &State| s.steps == STEPS_MAX && s.search.cause() == MIRROR),
+            Property::sometimes("a node holds up a search", |_, s: &State| s.steps == STEPS_MAX && s.search.cause() == Cause::Notice),
             Property::sometimes("the pool holds up a search", |_, s: &State| s.steps == STEPS_MAX && s.search.cause() == Cause::Pool),
         ]
     }
@@ -332,6 +341,7 @@ mod tests {
         };
         finds(Bug::LateIsNothing, &[NO_VAIN_GROWTH, TRUE_CAUSE]);
         finds(Bug::NoRevisions, &[TRULY_FULL]);
+        finds(Bug::NoRecall, &[TRULY_FULL]);
         finds(Bug::FalseHope, &[ENDS]);
     }
 }
