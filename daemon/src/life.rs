@@ -50,6 +50,8 @@ struct Daemon {
 enum Cause {
     /// A signal or a command has asked for it.
     Asked,
+    /// The restart that systemd has asked for at this time has failed. The time limit of the stop counts from then.
+    FailedRestart(cluster::Instant),
     /// The node belongs to its cluster no more.
     Left,
     Failed(Failure),
@@ -166,8 +168,10 @@ impl Daemon {
             _ = signals.interrupt.recv() => {
                 // The unit uses this signal for restarts only.
                 if is_started_by_systemd() {
+                    let asked = self.running.cluster.now();
                     let Err(e) = self.commands.leave_to_systemd().await;
                     tracing::warn!("programs lose their open files in this restart: {e}");
+                    return Cause::FailedRestart(asked);
                 }
                 Cause::Asked
             }

@@ -27,7 +27,7 @@ impl Daemon {
         let (node, mounts) = (&self.commands.node, &self.commands.mounts);
         self.restore.abort();
         node.events().add(Kind::Daemon, false, "pulsard is stopping");
-        let began = self.running.cluster.now();
+        let began = if let Cause::FailedRestart(asked) = cause { asked } else { self.running.cluster.now() };
         self.commands.services.close().await;
         let time_left = END_TIME_MAX.saturating_sub(self.running.cluster.now().since(began));
         let written = node.written();

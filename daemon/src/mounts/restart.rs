@@ -37,8 +37,12 @@ use std::time::Duration;
 /// The version of the hand-over, with everything in it. Version 1 passes no holders, and version 2 no ledgers. In
 /// version 3 the ledgers have no names.
 const VERSION: u8 = 4;
-/// How long programs may wait before the daemon gives up.
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// How long a step may take after its last write.
+const IDLE_MAX: Duration = Duration::from_secs(10);
+/// How long programs may run during the first flush. Those that keep writing would otherwise double the time of a slow one.
+const HEAD_START: Duration = Duration::from_secs(10);
+/// How long the hand-over may take while its writes advance. A stop must still fit before systemd kills the daemon.
+const HANDOVER_TIME_MAX: Duration = Duration::from_secs(240);
 /// How long a restart waits until the previous one has ended.
 const JOIN_MAX: Duration = Duration::from_secs(3);
 
@@ -209,6 +213,7 @@ impl Commands {
 
     /// `must`: whether a refusal would turn the restart into a stop.
     async fn hand_over(&self, must: bool) -> Outcome<Handover> {
+        let end = tokio::time::Instant::now() + HANDOVER_TIME_MAX;
         // A daemon that is about to join can still pass its locks and its services on.
         let _ = tokio::time::timeout(JOIN_MAX, self.mounts.resumed()).await;
         // Wrong settings may be what keeps this daemon out of its cluster, so this restart needs no majority.
@@ -218,10 +223,18 @@ impl Commands {
         }
         let late = || Failure::new("this node cannot finish its programs' requests now; see 'pulsar status'");
         // Programs keep running while most of their data reaches the disks.
-        tokio::time::timeout(PAUSE_MAX, self.node.write_back()).await.map_err(|_| late())?;
+        let written = self.node.mirror().backlog().written;
+        let is_flushed = tokio::time::timeout(HEAD_START, self.node.write_back()).await.is_ok();
+        if !is_flushed && written == self.node.mirror().backlog().written {
+            return Err(late());
+        }
         // A disk that hangs must not prevent the restart.
-        let _ = tokio::time::timeout(PAUSE_MAX, self.node.mirror().checkpoint()).await;
-        tokio::time::timeout(PAUSE_MAX, self.pause_and_save(must)).await.map_err(|_| late())?
+        let _ = tokio::time::timeout(IDLE_MAX, self.node.mirror().checkpoint()).await;
+        tokio::select! {
+            biased;
+            handover = self.pause_and_save(must) => handover,
+            _ = tokio::time::timeout_at(end, self.node.writes_stand_still(IDLE_MAX)) => Err(late()),
+        }
     }
 
     async fn pause_and_save(&self, must: bool) -> Outcome<Handover> {

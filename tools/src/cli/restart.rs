@@ -14,7 +14,7 @@ const POLL: Duration = Duration::from_millis(20);
 
 pub(super) fn run(place: &Place) -> Outcome<u8> {
     let client = place.client()?;
-    match client.try_call(Request::Restart, CHANGE) {
+    match client.try_call(Request::Restart, daemon::STOP_TIME_MAX) {
         Err(NoAnswer::Broken(_)) => {}
         Err(NoAnswer::NotRunning(..)) => return start(place),
         Err(other) => return Err(other.into()),

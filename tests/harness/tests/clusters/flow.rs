@@ -9,6 +9,27 @@ use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
 
+/// Runs `tc qdisc` in the network of the first node.
+fn shape(cluster: &RealCluster, line: &str) -> String {
+    let pid = fs::read_to_string(cluster.dir().join("state/n1/data/pulsard.pid")).expect("it runs");
+    let net = sh(cluster.dir(), &format!("ip netns identify {}", pid.split(' ').next().expect("a number")));
+    sh(cluster.dir(), &format!("tc -n {} -s qdisc {line}", net.trim()))
+}
+
+/// The link needs 16 s for the unwritten data. `systemctl restart` takes the same steps, and becomes a stop if they fail.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_restart_waits_while_writes_advance() {
+    let cluster = RealCluster::up(&Options { nodes: 2, netns: true, ..Options::default() });
+    let (file, data) = (File::create(cluster.mount(1).join("file")).expect("a new file"), vec![b'x'; 20 * MIB as usize]);
+    shape(&cluster, "add dev eth0 root tbf rate 10mbit burst 512k latency 50ms");
+    file.write_all_at(&data, 0).expect("the write succeeds");
+    pulsar(&cluster, 1, &["restart"]);
+    file.write_all_at(b"more", 20 * MIB).and_then(|()| file.sync_all()).expect("the file is still open");
+    shape(&cluster, "del dev eth0 root");
+    assert!(fs::read(cluster.mount(2).join("file")).expect("the read succeeds") == [&data[..], b"more"].concat());
+}
+
 /// Both nodes have each block, so one link carries all writes. They exceed its queue of 64 MiB. Large disks spread them over
 /// many mirrors.
 #[test]
@@ -19,9 +40,7 @@ fn a_slow_network_only_slows_programs() {
     cluster.wait_healthy();
     let epoch = || cluster.status(1).expect("it answers")["epoch"].as_u64().expect("it has an epoch");
     let before = epoch();
-    let pid = fs::read_to_string(cluster.dir().join("state/n1/data/pulsard.pid")).expect("it runs");
-    let net = sh(cluster.dir(), &format!("ip netns identify {}", pid.split(' ').next().expect("a number")));
-    let tc = |line: &str| sh(cluster.dir(), &format!("tc -n {} -s qdisc {line}", net.trim()));
+    let tc = |line| shape(&cluster, line);
     tc("add dev eth0 root tbf rate 10mbit burst 512k latency 50ms");
     let (places, path) = ((0..115).map(|n| n * 12 * MIB), cluster.mount(1).join("image"));
     let written = places.clone();
