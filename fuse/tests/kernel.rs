@@ -9,6 +9,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 use tokio::runtime::Runtime;
 
 struct Mounted {
@@ -16,6 +17,7 @@ struct Mounted {
     /// That of the first mount.
     ledger: Arc<Ledger>,
     directory: tempfile::TempDir,
+    fs: Arc<FileSystem>,
     runtime: Runtime,
 }
 
@@ -30,7 +32,7 @@ impl Mounted {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let directory = tempfile::tempdir().unwrap();
         let ledger = Arc::new(Ledger::create().unwrap());
-        let handles = runtime.block_on(async {
+        let (handles, fs) = runtime.block_on(async {
             let disk = MemoryDisk::new(&[50_000]);
             let params = FormatParams {
                 uuid: [1; 16],
@@ -44,7 +46,8 @@ impl Mounted {
             FileSystem::format(&disk, &params).await.unwrap();
             let ticks = AtomicU64::new(2_000_000_000_000_000_000);
             let clock = Arc::new(move || Time::from_nanos(ticks.fetch_add(1000, Ordering::Relaxed)));
-            let server = Server::new(Arc::new(FileSystem::mount(Arc::new(disk), clock).await.unwrap()));
+            let fs = Arc::new(FileSystem::mount(Arc::new(disk), clock).await.unwrap());
+            let server = Server::new(fs.clone());
             let mut handles = Vec::new();
             for number in 0..count {
                 let path = directory.path().join(number.to_string());
@@ -56,9 +59,9 @@ impl Mounted {
                 handle.ready().await.unwrap();
                 handles.push(handle);
             }
-            handles
+            (handles, fs)
         });
-        Some(Mounted { handles, ledger, directory, runtime })
+        Some(Mounted { handles, ledger, directory, fs, runtime })
     }
 
     fn path(&self, number: usize) -> PathBuf {
@@ -140,6 +143,31 @@ fn two_mounts_stay_coherent() {
     }
     std::fs::rename(&paths[0], paths[0].with_extension("new")).unwrap();
     assert!(!paths[1].exists() && paths[1].with_extension("new").exists());
+}
+
+/// After any error but `EINTR`, the kernel drops the name that it wanted to confirm, and detaches the mounts there.
+#[test]
+fn a_killed_look_up_keeps_inner_mounts() {
+    let Some(mounted) = Mounted::new(1) else { return };
+    let inner = mounted.path(0).join("inner");
+    std::fs::create_dir(&inner).unwrap();
+    let token = [(fs::Ino(inner.metadata().unwrap().ino()).object(), sld::Mode::Exclusive)];
+    nix::mount::mount(Some("none"), &inner, Some("tmpfs"), nix::mount::MsFlags::empty(), None::<&str>).unwrap();
+    let held = mounted.runtime.block_on(mounted.fs.disk().acquire(&token)).unwrap();
+    // The kernel's name expires meanwhile.
+    let mut waiting = std::process::Command::new("sh").args(["-c", "sleep 1.2; cd \"$0\""]).arg(&inner).spawn().unwrap();
+    let place = format!("/proc/{}/stack", waiting.id());
+    while !std::fs::read_to_string(&place).unwrap().contains("fuse_dentry_revalidate") {
+        assert!(waiting.try_wait().unwrap().is_none(), "the look-up did not wait");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    // The kernel itself takes back a request that no thread has read yet.
+    std::thread::sleep(Duration::from_millis(200));
+    waiting.kill().unwrap();
+    waiting.wait().unwrap();
+    drop(held);
+    assert!(is_mounted(&inner));
+    nix::mount::umount(&inner).unwrap();
 }
 
 #[test]

@@ -27,6 +27,13 @@ check() {
     [ "$(cat /tmp/wal)" = wal ] || return 1
     [ "$(sqlite3 $dir/n2/base 'select count(*) from t')" = 3 ] || return 1
     echo "mappings (SQLite in WAL mode): good"
+    # The kernel must keep a name whose look-up is killed, or it would detach the mounts there.
+    mkdir $dir/n1/inner && mount -t tmpfs none $dir/n1/inner && chmod 700 $dir/n2/inner || return 1
+    pulsar dev pause 2 --dir $dir >/dev/null || return 1
+    timeout -s KILL 1 stat $dir/n1/inner >/dev/null
+    sleep 1
+    pulsar dev resume 2 --dir $dir >/dev/null && umount $dir/n1/inner || return 1
+    echo "a killed look-up: good"
     # Each kernel needs its own way to attach a mount, and to replace a dead one.
     pulsar dev stop 1 --dir $dir >/dev/null && pulsar dev start 1 --dir $dir >/dev/null || return 1
     grep $dir/n1 /proc/self/mountinfo

@@ -12,6 +12,7 @@
 use super::change::{AttributeChange, Change, SetIds};
 use super::context::{Context, is_list};
 use super::drive::{OnKill, operation};
+use super::entry_reply::EntryReply;
 use super::ioctl::Command;
 use super::locks::{self, LockCall};
 use super::past::SHELF;
@@ -170,7 +171,7 @@ impl fuser::Filesystem for Fuse {
         if let Some(hidden) = self.0.identity.hidden(parent) {
             return hidden.lookup(&self.0.identity, name.as_bytes(), reply);
         }
-        let name = name.as_bytes().to_vec();
+        let (name, reply) = (name.as_bytes().to_vec(), EntryReply::new(reply, request.pid()));
         operation!(self, request, LOOKUP, |cx, start, thread| {
             let _asking = cx.cache.ask();
             let (dir, nameless) = (cx.ino(parent), Occasion::entry(start, thread, ReplyKind::Ordinary, None));
@@ -374,7 +375,12 @@ impl fuser::Filesystem for Fuse {
         operation!(self, request, LINK, changes(parent, reply), |cx, start, thread| {
             let _changing = cx.change_name(parent, &name);
             let result = cx.by_name(thread, cx.fs.link(cx.ino(ino), cx.ino(parent), &name)).await;
-            cx.entry(Occasion::entry(start, thread, ReplyKind::Forced, Some((parent, &name))), result, reply).await;
+            cx.entry(
+                Occasion::entry(start, thread, ReplyKind::Forced, Some((parent, &name))),
+                result,
+                EntryReply::new(reply, thread),
+            )
+            .await;
         });
     }
 

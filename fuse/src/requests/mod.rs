@@ -4,6 +4,7 @@ pub(super) mod change;
 pub(super) mod context;
 pub(super) mod door;
 mod drive;
+mod entry_reply;
 pub(super) mod fuse;
 mod gate;
 pub(super) mod getattr;

@@ -1,6 +1,7 @@
 //! Changes of names by programs. The steps around them keep the record of the kernel's names true.
 
 use super::context::Context;
+use super::entry_reply::EntryReply;
 use super::publish::Occasion;
 use crate::caller::Thread;
 use crate::fence::Source;
@@ -31,7 +32,8 @@ impl Context {
     ) {
         let _changing = self.change_name(place.0, place.1);
         let result = self.by_name(caller.pid, self.fs.make(&caller, self.ino(place.0), place.1, node, mode)).await;
-        self.entry(Occasion::entry(start, caller.pid, ReplyKind::New, Some(place)), result, reply).await;
+        self.entry(Occasion::entry(start, caller.pid, ReplyKind::New, Some(place)), result, EntryReply::new(reply, caller.pid))
+            .await;
     }
 
     pub(crate) async fn rename(

@@ -15,6 +15,7 @@ pub(super) use shelf::SHELF;
 
 use super::context::Context;
 use super::drive::{OnKill, operation};
+use super::entry_reply::EntryReply;
 use super::fuse::Fuse;
 use crate::kernel::cached::Moment;
 use crate::mount::TRANSFER_MAX;
@@ -40,7 +41,7 @@ type Sink<'a> = &'a mut (dyn FnMut(&DirEntry, Shown) -> bool + Send);
 
 impl Fuse {
     pub(super) fn lookup_past(&self, request: &Request, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let name = name.as_bytes().to_vec();
+        let (name, reply) = (name.as_bytes().to_vec(), EntryReply::new(reply, request.pid()));
         operation!(self, request, LOOKUP, |cx, start, thread| {
             if dir == SHELF {
                 return cx.look_on_shelf(start, thread, &name, reply).await;
@@ -165,8 +166,8 @@ impl Context {
     }
 
     /// Replies to a look-up with an inode.
-    fn enter(&self, start: Moment, shown: Shown, reply: ReplyEntry) {
+    fn enter(&self, start: Moment, shown: Shown, reply: EntryReply) {
         self.count_lookup(start, &shown);
-        reply.entry(&shown.lifetime, &shown.attributes, shown.generation);
+        reply.take().entry(&shown.lifetime, &shown.attributes, shown.generation);
     }
 }

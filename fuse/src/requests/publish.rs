@@ -4,13 +4,14 @@
 //! can be invalidated.
 
 use super::context::Context;
+use super::entry_reply::EntryReply;
 use super::translate::errno;
 use crate::caller::Actor;
 use crate::kernel::cached::{Answer, Moment, ReplyKind};
 use crate::kernel::found::Found;
 use crate::kernel::names::{LIFETIME_MAX, Target};
 use fs::{Attributes, FileKind, FsError};
-use fuser::{Errno, FileAttr, Generation, INodeNo, OpenFlags, ReplyAttr, ReplyCreate, ReplyEntry};
+use fuser::{Errno, FileAttr, Generation, INodeNo, OpenFlags, ReplyAttr, ReplyCreate};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -106,7 +107,7 @@ impl Context {
     }
 
     /// Replies with an inode that was looked up, made or linked.
-    pub(crate) async fn entry(&self, occasion: Occasion<'_>, result: Result<Attributes, FsError>, reply: ReplyEntry) {
+    pub(crate) async fn entry(&self, occasion: Occasion<'_>, result: Result<Attributes, FsError>, reply: EntryReply) {
         let attributes = match self.introduce(occasion.thread, result).await {
             Ok(attributes) => attributes,
             Err(error) => return reply.error(errno(&error)),
@@ -118,22 +119,22 @@ impl Context {
         // The kernel has the root with generation 0.
         let generation = Generation(if attributes.ino == self.fs.root() { 0 } else { attributes.generation });
         let (shown, lifetime) = self.identity.entry(published.attributes, attributes.ino, published.lifetime);
-        reply.entry_with_ttls(&lifetime, &published.name_lifetime, &shown, generation);
+        reply.take().entry_with_ttls(&lifetime, &published.name_lifetime, &shown, generation);
     }
 
     /// Replies to a look-up that has found nothing.
-    pub(crate) fn missing(self: &Arc<Self>, start: Moment, parent: INodeNo, name: &[u8], reply: ReplyEntry) {
+    pub(crate) fn missing(self: &Arc<Self>, start: Moment, parent: INodeNo, name: &[u8], reply: EntryReply) {
         let lease = if self.caches_missing(start, parent, name) { self.lease() } else { Duration::ZERO };
         self.reply_missing(self.cache.record_name(start, (parent.0, name), Target::MISSING, lease), reply);
     }
 
     /// Tells the kernel that a name is missing, and for how long it may assume that.
-    pub(crate) fn reply_missing(&self, lifetime: Duration, reply: ReplyEntry) {
+    pub(crate) fn reply_missing(&self, lifetime: Duration, reply: EntryReply) {
         match lifetime {
             Duration::ZERO => reply.error(Errno::ENOENT),
             lifetime => {
                 let nothing = FileAttr { ino: INodeNo(0), ..self.identity.unknown(self.fs.root(), FileKind::File) };
-                reply.entry_with_ttls(&Duration::ZERO, &lifetime, &nothing, Generation(0));
+                reply.take().entry_with_ttls(&Duration::ZERO, &lifetime, &nothing, Generation(0));
             }
         }
     }

@@ -3,6 +3,7 @@
 //! It exists while there is a snapshot and the root has no real entry of that name. Listings of the root omit it.
 
 use super::super::context::Context;
+use super::super::entry_reply::EntryReply;
 use super::super::publish::Occasion;
 use super::super::translate::errno;
 use super::Sink;
@@ -13,7 +14,7 @@ use cluster::config::{Cut, Snapshot};
 use fs::ops::Detail;
 use fs::snapshot::DIRECTORY;
 use fs::{DirEntry, FileKind, FsError, Ino, Result};
-use fuser::{Errno, FileAttr, Generation, INodeNo, ReplyEntry};
+use fuser::{Errno, FileAttr, Generation, INodeNo};
 use std::time::{Duration, UNIX_EPOCH};
 
 /// No snapshot has this slot.
@@ -36,7 +37,7 @@ impl Context {
     }
 
     /// Answers a look-up at the shelf's place that has found no real entry.
-    pub(crate) async fn find_shelf(&self, start: Moment, reply: ReplyEntry) {
+    pub(crate) async fn find_shelf(&self, start: Moment, reply: EntryReply) {
         if self.has_snapshots().await { self.enter(start, self.shelf(), reply) } else { reply.error(Errno::ENOENT) }
     }
 
@@ -60,7 +61,7 @@ impl Context {
         Shown { attributes, lifetime: BRIEF, generation: Generation(0) }
     }
 
-    pub(super) async fn look_on_shelf(&self, start: Moment, thread: u32, name: &[u8], reply: ReplyEntry) {
+    pub(super) async fn look_on_shelf(&self, start: Moment, thread: u32, name: &[u8], reply: EntryReply) {
         match name {
             b"." => self.enter(start, self.shelf(), reply),
             b".." => {
