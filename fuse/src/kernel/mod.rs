@@ -1,6 +1,7 @@
 //! Decides what the kernel may cache (`cached`, `names`), and invalidates that when this node gives up a token
 //! (`invalidate`).
 
+pub(super) mod background;
 pub(super) mod cached;
 pub(super) mod found;
 pub(super) mod invalidate;

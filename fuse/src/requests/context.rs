@@ -17,6 +17,7 @@ use crate::caller::Actor;
 use crate::caller::loss_reports::Reports;
 use crate::fence::{Fence, Source};
 use crate::kernel::Lifetime;
+use crate::kernel::background::Background;
 use crate::kernel::cached::{Changing, Data, KernelCache};
 use crate::kernel::invalidate::Invalidator;
 use crate::kernel::missing_names::Trials;
@@ -63,6 +64,7 @@ pub(crate) struct Mount {
     pub(crate) cache: Arc<KernelCache>,
     pub(crate) invalidator: Invalidator,
     pub(crate) notifier: Notifier,
+    pub(crate) background: Background,
     pub(crate) trials: Trials,
     pub(crate) linger: Linger,
     pub(crate) waits: Arc<Waits>,

@@ -2,7 +2,7 @@
 //!
 //! Each request becomes a future, which is polled once on the FUSE thread. If the operation has its tokens and blocks at hand, it
 //! completes there without a thread switch. Otherwise it moves to the runtime and replies from there. The kernel bounds the
-//! number of requests: one per waiting thread, and `BACKGROUND_MAX` of its own.
+//! number of requests: one per waiting thread, and some of its own (`kernel::background`).
 //!
 //! Invariant: a FUSE thread waits only for the next request, or during a hand-over (`readers`).
 

@@ -22,6 +22,7 @@ use super::translate::errno;
 use super::{handles, translate};
 use crate::caller::{Rights, Thread, permissions};
 use crate::fence::Source;
+use crate::kernel::background::BACKGROUND_MAX;
 use crate::kernel::cached::{Reach, ReplyKind};
 use crate::kernel::resume::Greeting;
 use crate::mount::TRANSFER_MAX;
@@ -44,9 +45,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
-/// Maximum number of requests that the kernel may have in flight in the background (read-ahead, write-back of mappings,
-/// asynchronous I/O).
-const BACKGROUND_MAX: u16 = 128;
 /// Maximum number of bytes that one `copy_file_range` copies before it replies.
 const COPY_MAX: u64 = 16 * 1024 * 1024;
 
@@ -464,10 +462,10 @@ impl fuser::Filesystem for Fuse {
         operation!(self, request, READ, OnKill::StopUnasked, |cx, start, thread| {
             let (node, size, began) = (cx.ino(ino), size.min(TRANSFER_MAX), cx.twins.begin());
             let read = match handles::is_unnoticed(handle) {
-                true => cx.fs.read_unnoticed(node, offset, size).await,
-                false => cx.fs.read(node, offset, size).await,
+                true => cx.fs.read_unnoticed(node, offset, size),
+                false => cx.fs.read(node, offset, size),
             };
-            match read {
+            match cx.background.read(if fills_pages { size } else { 0 }, read).await {
                 Ok(_) if cx.fence.is_spoiled(ino.0, handle) => reply.error(Errno::EIO),
                 Ok(data) => {
                     if fills_pages {

@@ -81,7 +81,9 @@ impl Fuse {
 
     pub(super) fn read_past(&self, request: &Request, (node, handle): Opened, offset: u64, size: u32, reply: ReplyData) {
         operation!(self, request, READ, OnKill::StopUnasked, |cx, start, thread| {
-            match async { cx.ahead.read(&cx.site(node, Some(handle))?, offset, size.min(TRANSFER_MAX)).await }.await {
+            let size = size.min(TRANSFER_MAX);
+            let read = std::pin::pin!(async { cx.ahead.read(&cx.site(node, Some(handle))?, offset, size).await });
+            match cx.background.read(size, read).await {
                 Ok(parts) => {
                     meters::READ.moved(parts.iter().map(|part| part.len()).sum());
                     reply.data_vectored(&Vec::from_iter(parts.iter().map(|part| IoSlice::new(part))));

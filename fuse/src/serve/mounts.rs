@@ -58,6 +58,7 @@ impl Mounts {
         let mount = Arc::new(Mount {
             id: MountId(self.made.fetch_add(1, Ordering::Relaxed)),
             notifier: Notifier::new(invalidator.device(), door.clone()),
+            background: Default::default(),
             trials: Default::default(),
             linger: Default::default(),
             waits: Arc::default(),

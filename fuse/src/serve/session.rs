@@ -98,6 +98,7 @@ fn tune(cx: &Context, directory: &Path) -> Option<Device> {
     }
     let found = mount::device(directory)?;
     cx.invalidator.found(found);
+    cx.background.found(found);
     mount::raise_read_ahead(found);
     Some(found)
 }

@@ -245,3 +245,34 @@ fn syncfs_reports_a_loss_to_each_process() {
     assert_eq!(calls.map(|call| closing.ask(call)), [Err(errno::EIO), Err(errno::EIO), Err(errno::EIO), ok()]);
     assert_eq!(fs::read(cluster.mount(1).join("held")).expect("the read succeeds"), b"durable");
 }
+
+/// The kernel has 128 places for the reads that fill its cache. With one copy, one dead node is enough to make blocks absent.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn absent_blocks_stop_no_other_read() {
+    let cluster = RealCluster::up(&Options { copies: 1, ..Options::default() });
+    let near = pattern(1, 0, 1 << 20);
+    write_synced(&cluster.mount(1).join("near"), &near);
+    sh(&cluster.mount(1), ": > far; sync far");
+    sh(&cluster.mount(3), "head -c 32M /dev/zero > far; sync far");
+    let files = Vec::from_iter((0..400).map(|_| File::open(cluster.mount(1).join("far")).expect("the file exists")));
+    cluster.kill(&[3]);
+    cluster.wait_status(1, "a mirror is out of reach", LONG, |status| status["data_safe"]["level"] == "bad");
+    // Reads that go backwards look random, so the kernel asks for single pages.
+    let read = |(file, place): (File, u64)| std::thread::spawn(move || file.read_exact_at(&mut [0; 4096], place << 16));
+    let readers = Vec::from_iter(files.into_iter().zip((1..=400).rev()).map(read));
+    std::thread::sleep(Duration::from_secs(2));
+    let path = cluster.mount(1).join("near");
+    let other = std::thread::spawn(move || fs::read(path));
+    let end = clock() + Duration::from_secs(20);
+    while !other.is_finished() && clock() < end {
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    let (has_read, waiting) = (other.is_finished(), readers.iter().filter(|reader| !reader.is_finished()).count());
+    cluster.start(&[3]);
+    assert!(has_read && waiting > 128, "{waiting} threads wait, and the other has read: {has_read}");
+    assert!(other.join().expect("no panic").expect("the read succeeds") == near);
+    within(LONG, "the reads that have waited", move || {
+        readers.into_iter().for_each(|reader| reader.join().expect("no panic").expect("the read succeeds"));
+    });
+}
