@@ -145,7 +145,8 @@ fn two_mounts_stay_coherent() {
     assert!(!paths[1].exists() && paths[1].with_extension("new").exists());
 }
 
-/// After any error but `EINTR`, the kernel drops the name that it wanted to confirm, and detaches the mounts there.
+/// After any error but `EINTR`, the kernel drops the name that it wanted to confirm, and detaches the mounts there. Linux 7.3
+/// keeps them in any case, so `tests/kernel` repeats this for other kernels.
 #[test]
 fn a_killed_look_up_keeps_inner_mounts() {
     let Some(mounted) = Mounted::new(1) else { return };

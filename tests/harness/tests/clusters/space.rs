@@ -63,7 +63,7 @@ fn freed_space_serves_other_nodes_at_once() {
     let pass_on = |dir: &str, size: &str, fill: &str| {
         for remove in ["rm old", ": > empty; mv empty old"] {
             sh(&cluster.dir().join("s1").join(dir), &format!("fallocate -l {size} old; sync old; {remove}"));
-            sh(&cluster.dir().join("s2").join(dir), &format!("{fill} > new; rm new"));
+            sh(&cluster.dir().join("s2").join(dir), &format!("{fill}; rm new"));
         }
     };
     // Only a large reservation counts the free blocks before it begins.
@@ -71,6 +71,6 @@ fn freed_space_serves_other_nodes_at_once() {
     pass_on(".", "100M", "fallocate -l 60M new");
     sh(cluster.dir(), "mkdir s1/limited");
     pulsar(&cluster, 1, &["quota", "set", &at("s1/limited"), "--size", "8M"]);
-    pass_on("limited", "5M", "head -c 5M /dev/zero");
+    pass_on("limited", "5M", "head -c 5M /dev/zero > new");
     sh(cluster.dir(), "umount s1 s2");
 }
