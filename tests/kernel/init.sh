@@ -29,9 +29,10 @@ check() {
     echo "mappings (SQLite in WAL mode): good"
     # The kernel must keep a name whose look-up is killed, or it would detach the mounts there.
     mkdir $dir/n1/inner && mount -t tmpfs none $dir/n1/inner && chmod 700 $dir/n2/inner || return 1
+    # The name expires, and its look-up then waits for the token of the frozen node.
+    sleep 2
     pulsar dev pause 2 --dir $dir >/dev/null || return 1
-    timeout -s KILL 1 stat $dir/n1/inner >/dev/null
-    sleep 1
+    timeout -s KILL 1 stat $dir/n1/inner >/dev/null && return 1
     pulsar dev resume 2 --dir $dir >/dev/null && umount $dir/n1/inner || return 1
     echo "a killed look-up: good"
     # Each kernel needs its own way to attach a mount, and to replace a dead one.
