@@ -95,6 +95,10 @@ pub fn refound(saved: &Saved, me: NodeId) -> Result<Batch, RaftError> {
     }
     config.go_on_with(me);
     config.nodes.entry(me).and_modify(|node| node.memory = saved.memory);
+    // The lost majority may have taken its first snapshot. Each release that knows the usual level also knows snapshots.
+    if config.level >= Level::USUAL {
+        config.level = config.level.max(Level::SNAPSHOTS);
+    }
     skip_numbers(config);
     let last = saved.entries.last().map_or(0, |entry| entry.index).max(saved.snapshot.index);
     let (index, term) = (last + LEAP, saved.hard.term + LEAP);
@@ -113,4 +117,18 @@ pub fn is_outdated(config: &Config, me: NodeId, seen: Epoch) -> bool {
 /// Whether any other node could admit this one as a new voter.
 pub(crate) fn others_vote(config: &Config, me: NodeId) -> bool {
     config.nodes.iter().any(|(id, node)| *id != me && node.voter)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cluster::testing::test_config;
+
+    #[test]
+    fn survivors_skip_even_the_first_snapshot() {
+        let config = Config { level: Level::USUAL, ..test_config(3, 2, 1 << 14) };
+        let batch = refound(&with_config(&Saved::default(), config).unwrap(), NodeId(1)).unwrap();
+        let config = decode_machine(&batch.snapshot.unwrap().machine).unwrap().config;
+        assert_eq!(config.snapshots_of(cluster::FsId(1)).made.0, CUTS);
+    }
 }
