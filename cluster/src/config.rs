@@ -46,7 +46,7 @@ pub use level::Level;
 pub use pool::{Drains, Pool, PoolCommand};
 pub(crate) use pool::{REGION, capacity};
 pub(crate) use replay::layout::{AREA_REGIONS_MAX, free_space_on};
-pub use revisions::Revisions;
+pub use revisions::{Rank, Revisions};
 pub use safeguards::Safeguards;
 pub use snapshots::{
     Attempt, Cut, HAS_GAPS, Life, Origin, Replica, ReplicaFailure, Run, SLOTS, SNAPSHOTS_MAX, Schedule, Snapshot,

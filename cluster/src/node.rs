@@ -101,6 +101,9 @@ pub struct Findings {
     /// Why the cluster does not continue by itself, if nodes have lost their Raft state. Only the node itself reports that.
     #[serde(skip)]
     pub lost_state: Option<LostState>,
+    /// A node that leads the cluster as well as this one, with another log. `pulsar recover` on two nodes causes that.
+    #[serde(default)]
+    pub rival: Option<NodeId>,
 }
 
 /// Nodes have lost their Raft state, and no majority readmits them. It names the nodes, because they have no [`View`] of them.
@@ -173,6 +176,11 @@ pub trait Cluster: Send + Sync + 'static {
     /// The last layer that this node itself has recovered in the current epoch.
     fn finished(&self) -> Layer {
         self.view().borrow().recovered
+    }
+
+    /// How far this node has applied the replicated log. No earlier view is newer than that, and no later view is older.
+    fn position(&self) -> u64 {
+        0
     }
 
     /// Delays the declaration of another node's death, because its daemon restarts at once.

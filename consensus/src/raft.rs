@@ -140,6 +140,8 @@ pub struct RaftCore {
     snapshot_due: bool,
     /// Whether the leader's last heartbeat has counted on entries that this node lacks.
     pub(crate) lacks_entries: bool,
+    /// The last node that has sent a heartbeat although it is down and cannot be the leader of this log.
+    pub(crate) other_leader: Option<NodeId>,
 }
 
 /// The step that follows once a batch is durable.
@@ -184,6 +186,7 @@ impl RaftCore {
             rng: Prng::new(seed ^ u64::from(me.0).wrapping_mul(0x9e37_79b9)),
             patience: 0,
             lacks_entries: false,
+            other_leader: None,
             // After a start there is usually no leader. If there is one, the other nodes refuse their votes.
             hurried: HURRIED_ELECTIONS,
             saving: VecDeque::new(),
@@ -306,12 +309,16 @@ impl RaftCore {
         if node(message.from) != from || node(message.to) != node(self.raw.raft.id) {
             return tracing::warn!("{from} sent a raft message from {} to {}", message.from, message.to);
         }
+        let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
+        let leads = self.raw.raft.state == StateRole::Leader;
+        if is_heartbeat && self.machine.config.nodes.get(&from).is_some_and(|sender| !sender.up && (leads || !sender.voter)) {
+            self.other_leader = Some(from);
+        }
         if message.to != self.raw.raft.id {
             // The message is for an earlier Raft state of this node, which is lost.
             return;
         }
         let last = self.raw.raft.raft_log.last_index();
-        let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
         if is_heartbeat {
             self.lacks_entries = message.commit > last;
         }

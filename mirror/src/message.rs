@@ -107,6 +107,12 @@ pub(crate) struct WriteHead {
     pub slots: Vec<Slot>,
 }
 
+/// Decodes a field at the end of a message, which older versions leave out.
+#[expect(clippy::unnecessary_wraps, reason = "serde sets the signature")]
+fn if_present<'de, D: serde::Deserializer<'de>>(rest: D) -> Result<Option<u64>, D::Error> {
+    Ok(Option::deserialize(rest).unwrap_or_default())
+}
+
 /// A request to the server of one disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Request {
@@ -169,8 +175,12 @@ pub(crate) enum Request {
     SkipEmpty { mirror: MirrorId, first: u32 },
     /// Compares claims with the tags. Only a cluster with the safeguards knows it. Reply: `Owners`.
     Owners { mirror: MirrorId, claims: Vec<Ownership> },
-    /// Waits until the node knows a mirror, and the labels of its disks name their newest ones. Only a cluster with revisions knows it. Reply: `Written`.
-    Knows(MirrorId),
+    /// Waits until the node knows a mirror, its disks carry that configuration, and their labels name their newest mirrors up to
+    /// that one. Only a cluster with revisions knows it. Reply: `Written`.
+    ///
+    /// With a `Cluster::position`, the node first applies its log that far. Reply: `Index`, with the number of those disks.
+    /// Version 0.2.0 sends no position, and ignores it.
+    Knows(MirrorId, #[serde(deserialize_with = "if_present")] Option<u64>),
     /// Asks whether the disk's storage has room. Only a cluster with revisions knows it. Reply: `Written` or `Refused`.
     HasRoom,
     /// Counts the free blocks of copies on any disks of the node. It needs `Level::SHORTCUTS`. Reply: `Counts`.
@@ -278,7 +288,7 @@ pub(crate) enum Reply {
     /// The server cannot take the request: a place is outside the mirror, a limit is exceeded, or the server is too busy. Or
     /// the group before the written one is missing.
     Refused,
-    /// A place in a mirror.
+    /// A place in a mirror, or a number of disks.
     Index(u32),
     /// The blocks whose tags do not confirm their claims, each with whether its tag is intact.
     Owners(Vec<(u32, bool)>),

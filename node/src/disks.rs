@@ -30,7 +30,7 @@ impl Node {
     pub(crate) async fn give_up(&self, disk: DiskId) {
         let text = format!("cannot open disk {disk} of this node: the cluster continues without it");
         self.events.add(Kind::DiskFault, true, text);
-        if let Err(e) = self.propose(Command::DiskMissing { disk }).await {
+        if let Err(e) = self.commit(Command::DiskMissing { disk }).await {
             tracing::error!("cannot tell the cluster to continue without disk {disk}: {e}");
         }
     }
@@ -49,7 +49,7 @@ impl Node {
                 Some(DiskHealth::Failed) if failed => Command::DiskRestored { disk },
                 _ => continue,
             };
-            if let Err(e) = self.propose(back).await {
+            if let Err(e) = self.commit(back).await {
                 tracing::warn!("disk {disk} is present, but the cluster does not use it again: {e}");
             }
         }
@@ -57,8 +57,7 @@ impl Node {
 
     /// Whether all responding disks of this node have room for a copy of a configuration.
     pub(crate) async fn has_room_for(&self, config: &Config) -> bool {
-        let devices = self.served.lock().clone();
-        for device in devices {
+        for device in self.mirror.devices() {
             if tokio::time::timeout(RETRY, config_copy::has_room(&*device, config)).await == Ok(false) {
                 return false;
             }
@@ -83,7 +82,7 @@ impl Node {
         is_member.context(|| format!("disk {name}"))?;
         let applied = match disk_id(&self.config(), node, &uuid) {
             Some(id) => Applied::Disk(id),
-            None => self.propose(Command::DiskAdd { node, uuid, blocks }).await.inspect_err(|_| self.disown(&uuid))?,
+            None => self.commit(Command::DiskAdd { node, uuid, blocks }).await.inspect_err(|_| self.disown(&uuid))?,
         };
         let Applied::Disk(id) = applied else { bail!("disk {name}: unexpected reply from the cluster: {applied:?}") };
         if let Err(e) = self.mirror.add_open(id, disk) {
@@ -91,14 +90,9 @@ impl Node {
             return Err(e).context(|| name);
         }
         self.own.lock().insert(uuid, Some(id));
-        if let Some(device) = self.mirror.device(id) {
-            if let Err(e) = config_copy::write(&*device, &self.config()).await {
-                tracing::warn!("cannot write the configuration to disk {id}: {e}");
-            }
-            self.served.lock().push(device);
-        }
         // The cluster may have given the disk up while it was being opened.
         self.take_back(false).await;
+        self.mirror.until_config_is_on_disks().await;
         Ok(id)
     }
 
@@ -125,9 +119,6 @@ impl Node {
     /// Stops serving a disk that has left the cluster.
     pub async fn close_device(&self, uuid: &[u8; 16]) {
         let Some(Some(id)) = self.own.lock().remove(uuid) else { return };
-        if let Some(device) = self.mirror.device(id) {
-            self.served.lock().retain(|served| !Arc::ptr_eq(served, &device));
-        }
         self.mirror.remove_disk(id).await;
     }
 

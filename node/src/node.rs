@@ -18,7 +18,7 @@ use cluster::config::{Applied, Command, Config};
 use cluster::{Cluster, DiskId, FsId, NodeId, ProposeError, VecMap, watch};
 use consensus::raft::Quorum;
 use fs::{FileSystem, Time};
-use mirror::{BlockDevice, Mirror};
+use mirror::Mirror;
 use parking_lot::Mutex;
 use sld::Sld;
 use std::collections::BTreeMap;
@@ -70,8 +70,6 @@ pub struct Node {
     pub(crate) paths: Mutex<BTreeMap<[u8; 16], String>>,
     /// Lists the mounts on this node.
     pub(crate) mounted: OnceLock<Box<dyn Fn() -> Vec<MountInfo> + Send + Sync>>,
-    /// Disks that are served. The configuration is written to each of them.
-    pub(crate) served: Arc<Mutex<Vec<Arc<dyn BlockDevice>>>>,
     pub(crate) tasks: Mutex<JoinSet<()>>,
 }
 
@@ -200,8 +198,16 @@ impl Node {
         &self.collector
     }
 
-    /// Proposes a command, and waits for a majority if there is none.
+    /// Proposes a command, and waits until the disks carry its result. Only then may a user hear of it.
     pub(crate) async fn propose(&self, command: Command) -> Outcome<Applied> {
+        // A refusal may answer the repetition of a command that has taken effect.
+        let applied = self.commit(command).await;
+        self.mirror.until_config_is_on_disks().await;
+        applied
+    }
+
+    /// Proposes a command, and waits for a majority if there is none. The disks may still lack its result.
+    pub(crate) async fn commit(&self, command: Command) -> Outcome<Applied> {
         loop {
             match self.cluster.propose(command.clone()).await {
                 Ok(Applied::Refused(why)) | Err(ProposeError::Refused(why)) => return Err(Failure::new(why)),

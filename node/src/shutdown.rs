@@ -5,7 +5,6 @@ use crate::node::{Node, RETRY};
 use crate::report::losses::Cause;
 use cluster::{Cluster, FsId, View};
 use fs::{FileSystem, Ino};
-use mirror::config_copy;
 use sld::{ObjectId, PulsarDisk};
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +22,8 @@ const STUCK: Duration = Duration::from_secs(2);
 const STUCK_WITH_CHANGES: Duration = Duration::from_secs(5);
 /// How often the daemon checks whether it can flush.
 const LOOK: Duration = Duration::from_millis(100);
+/// How long a node that stops waits until its disks carry the configuration.
+const CONFIG_TIME_MAX: Duration = Duration::from_secs(5);
 
 impl Node {
     /// Returns once no disk has made a write of this node durable for this long.
@@ -107,9 +108,8 @@ impl Node {
 
     /// Closes this node's disks, with every block at its home and the newest configuration on each. It needs no other node.
     pub async fn close_disks(&self) {
-        let (devices, config) = (self.served.lock().clone(), self.config());
-        if config.epoch.0 > 0 {
-            config_copy::write_all(devices, &config).await;
+        if tokio::time::timeout(CONFIG_TIME_MAX, self.mirror.until_config_is_on_own_disks()).await.is_err() {
+            tracing::warn!("writing the configuration to a disk took too long");
         }
         self.mirror.shutdown().await;
     }

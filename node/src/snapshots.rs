@@ -199,7 +199,7 @@ impl Node {
         };
         let taken = taken.await;
         if taken.is_err() {
-            self.change_snapshots(fs, SnapshotCommand::Abandon(attempt)).await?;
+            self.commit(Command::Pool(PoolCommand::Snapshots(fs, SnapshotCommand::Abandon(attempt)))).await?;
         }
         self.until_ended(fs, attempt).await;
         taken

@@ -13,8 +13,8 @@ use crate::upkeep::{damage, scrub, sweep};
 use crate::witnesses::Witnesses;
 use crate::{disks, stalls};
 use cluster::node::Role;
-use cluster::{Cluster, DiskId, View, watch};
-use mirror::{Mirror, MirrorOptions, Mirrors, config_copy};
+use cluster::{Cluster, View, watch};
+use mirror::{Mirror, MirrorOptions, Mirrors};
 use parking_lot::Mutex;
 use sld::{ObjectId, Sld};
 use std::sync::atomic::AtomicBool;
@@ -76,9 +76,7 @@ impl Node {
                 None => new.push(device),
             }
         }
-        let ids: Vec<DiskId> = known.iter().map(|(id, _)| *id).collect();
         let mirror = Mirror::start_open(cluster.clone(), known, mirror_options).context(|| "cannot start".into())?;
-        let served = ids.into_iter().filter_map(|id| mirror.device(id)).collect();
         let sld = Sld::start(cluster.clone(), between(mirror.mirrors()), sld_options);
         sld.keep_open(&open);
         let locks = sld::Locks::resume(cluster.clone(), locks);
@@ -106,7 +104,6 @@ impl Node {
             own: Mutex::new(own),
             paths: Mutex::new(paths),
             mounted: OnceLock::new(),
-            served: Arc::new(Mutex::new(served)),
             tasks: Mutex::default(),
             peers: OnceLock::new(),
             cluster,
@@ -148,8 +145,6 @@ impl Node {
         let _ = self.peers.set(Peers::start(&*self.cluster, answer, step));
         self.sld.keep_across_absences(self.locks.clone(), Box::new(Witnesses(Arc::downgrade(self))));
         self.spawn(follow_view(self.cluster.view(), self.events.clone()));
-        let (cluster, served) = (self.cluster.clone(), self.served.clone());
-        self.spawn(async move { config_copy::keep_current(&*cluster, &served).await });
         self.spawn(self.lost_blocks.clone().watch(self.cluster.clone(), self.mirror.mirrors()));
         self.spawn(stalls::sample(Arc::downgrade(self)));
         self.spawn(stalls::ask_others(Arc::downgrade(self)));

@@ -19,7 +19,25 @@ pub struct Revisions {
     pub cleared: VecMap<DiskId, u64>,
 }
 
+/// Orders the configurations of a cluster. Two of equal rank differ in nothing that decides about blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Rank {
+    revision: Revision,
+    level: Level,
+    formatted: u32,
+    /// The number of cuts and deletions in all file systems.
+    snapshots: u64,
+}
+
 impl Config {
+    /// The place of this configuration among the others. Only a new epoch removes a file system, so no change lowers it.
+    #[must_use]
+    pub fn rank(&self) -> Rank {
+        let formatted = self.filesystems.values().map(|fs| u32::from(fs.formatted)).sum();
+        let snapshots = self.snapshots.values().map(|snapshots| snapshots.revision).fold(0, u64::saturating_add);
+        Rank { revision: self.revision(), level: self.level, formatted, snapshots }
+    }
+
     /// The current revision. Below [`Level::REVISIONS`] it equals the epoch, so older programs can name it.
     #[must_use]
     pub fn revision(&self) -> Revision {

@@ -9,8 +9,8 @@
 
 use super::digest;
 use cluster::VecMap;
-use cluster::config::Config;
-use cluster::ids::{Epoch, MirrorId, NodeId, Revision};
+use cluster::config::{Config, Rank};
+use cluster::ids::{Epoch, MirrorId, NodeId};
 use cluster::node::{LostState, Obstacle};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -28,7 +28,7 @@ pub struct OnDisks {
 /// The configuration on one disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct DiskCopy {
-    revision: Revision,
+    rank: Rank,
     /// `None` if the disk has worked under a later configuration.
     hash: Option<[u8; 16]>,
 }
@@ -43,8 +43,8 @@ impl OnDisks {
         self.epoch = self.epoch.max(epoch);
         let Some(config) = config else { return };
         let is_last = epoch <= config.epoch && mirror.0 < config.next.mirror;
-        self.copies.insert(uuid, DiskCopy { revision: config.revision(), hash: hash(&config).filter(|_| is_last) });
-        self.config = self.config.take().into_iter().chain([config]).max_by_key(Config::revision);
+        self.copies.insert(uuid, DiskCopy { rank: config.rank(), hash: hash(&config).filter(|_| is_last) });
+        self.config = self.config.take().into_iter().chain([config]).max_by_key(Config::rank);
     }
 }
 
@@ -53,8 +53,8 @@ impl OnDisks {
 pub struct Report {
     /// The id of its Raft state.
     pub(super) memory: u32,
-    /// The revision in its store; `None` if it has lost its Raft state.
-    store: Option<Revision>,
+    /// The rank of the configuration in its store; `None` if it has lost its Raft state.
+    store: Option<Rank>,
     /// The copies on its disks, by their identities. Empty if it has a store.
     disks: VecMap<[u8; 16], DiskCopy>,
 }
@@ -62,7 +62,7 @@ pub struct Report {
 impl Report {
     pub(super) fn new(memory: u32, store: Option<&Config>, disks: &OnDisks) -> Report {
         let disks = if store.is_some() { VecMap::new() } else { disks.copies.clone() };
-        Report { memory, store: store.map(Config::revision), disks }
+        Report { memory, store: store.map(Config::rank), disks }
     }
 
     /// Whether the node has lost its Raft state.
@@ -70,9 +70,9 @@ impl Report {
         self.store.is_none()
     }
 
-    /// The newest revision that the node knows.
-    pub fn revision(&self) -> Option<Revision> {
-        self.store.or_else(|| self.disks.values().map(|copy| copy.revision).max())
+    /// The rank of the newest configuration that the node knows.
+    pub fn rank(&self) -> Option<Rank> {
+        self.store.or_else(|| self.disks.values().map(|copy| copy.rank).max())
     }
 }
 
@@ -94,7 +94,7 @@ pub fn judge(config: Option<&Config>, reports: &VecMap<NodeId, Report>) -> Verdi
     let (lost, stored): (Vec<&NodeId>, Vec<_>) = reports.keys().partition(|node| reports[node].is_lost());
     let voters = config.nodes.iter().filter(|(_, info)| info.voter).map(|(node, _)| node);
     let decide = |nodes: &[&NodeId]| 2 * voters.clone().filter(|node| nodes.contains(node)).count() > voters.clone().count();
-    let newest = reports.iter().max_by_key(|(node, report)| (report.revision(), report.store, Reverse(**node)));
+    let newest = reports.iter().max_by_key(|(node, report)| (report.rank(), report.store, Reverse(**node)));
     let has_usable_store = newest.is_some_and(|(_, report)| !report.is_lost());
     if has_usable_store && decide(&stored) {
         return Verdict::Readmit;
@@ -105,11 +105,11 @@ pub fn judge(config: Option<&Config>, reports: &VecMap<NodeId, Report>) -> Verdi
     } else if has_usable_store || !decide(&lost) {
         Obstacle::Stores(stored.into_iter().map(name).collect())
     } else {
-        let wanted = DiskCopy { revision: config.revision(), hash: hash(config) };
+        let wanted = DiskCopy { rank: config.rank(), hash: hash(config) };
         let carries = |node: NodeId, uuid| reports.get(&node).is_some_and(|report| report.disks.get(uuid) == Some(&wanted));
         let in_service = || config.disks.values().filter(|disk| !disk.is_out());
         let agree = in_service().all(|disk| carries(disk.node, &disk.uuid))
-            && reports.values().all(|report| report.revision() <= Some(wanted.revision));
+            && reports.values().all(|report| report.rank() <= Some(wanted.rank));
         match in_service().map(|disk| disk.node).min() {
             Some(first) if agree => return Verdict::Refound(first),
             _ => Obstacle::DisksDiffer,
@@ -196,6 +196,15 @@ mod tests {
         }
         waits(&[lost(2, at(6)), empty()], Obstacle::DisksDiffer, "n2");
         waits(&[lost(2, config()), lost(9, at(6))], Obstacle::DisksDiffer, "n3");
+    }
+
+    #[test]
+    fn a_snapshot_makes_a_configuration_newer() {
+        let mut later = config();
+        later.snapshots.entry(cluster::FsId(1)).or_default().add(1, cluster::config::Title::default());
+        waits(&[lost(2, later.clone()), empty()], Obstacle::DisksDiffer, "n2");
+        let reports = [lost(1, later.clone()), stored(5), stored(5)];
+        assert!(matches!(verdict(&later, &reports), Verdict::Wait(_)), "the stores would forget the snapshot");
     }
 
     #[test]

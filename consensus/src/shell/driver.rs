@@ -30,6 +30,7 @@ use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
@@ -43,6 +44,10 @@ const RAFT_BATCH_MAX: usize = 64;
 const TICKS_PER_HEARTBEAT: u32 = 4;
 /// A node counts as silent when it has missed this many reports.
 const REPORTS_MISSED: u32 = 5;
+/// Another leader that this node hears for so long has a log of its own. Otherwise it would step down, or this node would catch up.
+const RIVAL_TIME: Duration = Duration::from_secs(5);
+/// How long such a leader may be silent. Two of them depose each other again and again through a node that hears both.
+const RIVAL_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// The parts and settings of a node.
 pub struct Options {
@@ -100,6 +105,8 @@ struct Shared {
     /// The index of the last applied entry, with the configuration after it.
     applied: Mutex<Option<(u64, Arc<Config>)>>,
     lost_state: Mutex<Option<LostState>>,
+    /// Another leader, with the first and the last time at which this node has heard it.
+    rival: Mutex<Option<(NodeId, Instant, Instant)>>,
     leader: watch::Sender<Option<NodeId>>,
     failed: watch::Sender<Option<String>>,
     lease_until: AtomicU64,
@@ -158,6 +165,7 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         view: watch::Sender::new(Arc::new(view)),
         applied: Mutex::new(None),
         lost_state: Mutex::new(None),
+        rival: Mutex::new(None),
         leader: watch::Sender::new(None),
         failed: watch::Sender::new(None),
         lease_until: AtomicU64::new(0),
@@ -258,6 +266,10 @@ impl Cluster for ClusterNode {
         self.shared.membership.lock().finished()
     }
 
+    fn position(&self) -> u64 {
+        self.shared.applied.lock().as_ref().map_or(0, |(index, _)| *index)
+    }
+
     fn expect_restart(&self, node: NodeId) {
         self.shared.step(Input::Restarting(node));
     }
@@ -274,7 +286,8 @@ impl Cluster for ClusterNode {
         let reach = self.shared.membership.lock().reach(self.now());
         let applied = self.shared.applied.lock().clone();
         let lost_state = self.shared.lost_state.lock().clone();
-        Findings { reach, digest: applied.and_then(|(index, config)| digest(&config, index)), lost_state }
+        let rival = self.shared.rival.lock().filter(|(_, first, last)| last.since(*first) >= RIVAL_TIME).map(|(node, ..)| node);
+        Findings { reach, digest: applied.and_then(|(index, config)| digest(&config, index)), lost_state, rival }
     }
 
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Applied, ProposeError>> {
@@ -644,11 +657,19 @@ impl RaftTask {
         }
         self.next_reintroduction = now + self.shared.timing.retry;
         self.reports.retain(|_, (_, came)| now.since(*came) < self.shared.timing.retry * REPORTS_MISSED);
+        self.follow_rival(now);
         let lost_state = self.compare_reports();
         *self.shared.lost_state.lock() = lost_state;
         if let Some(command) = self.core.reintroduction() {
             self.shared.propose_unanswered(command);
         }
+    }
+
+    fn follow_rival(&mut self, now: Instant) {
+        let (heard, mut rival) = (self.core.other_leader.take(), self.shared.rival.lock());
+        let is_down = |node| self.core.machine().config.nodes.get(node).is_some_and(|node| !node.up);
+        let known = rival.as_ref().filter(|(node, _, last)| is_down(node) && now.since(*last) < RIVAL_PAUSE_MAX).copied();
+        *rival = heard.map(|node| (node, known.map_or(now, |(_, first, _)| first), now)).or(known);
     }
 
     /// While any node has lost its Raft state, sends this node's report and judges all reports.
@@ -677,7 +698,7 @@ impl RaftTask {
 
     /// Whether a request must wait. A node whose disks know more than this store would forget that if this store readmitted it.
     fn holds_back(&self, command: &Command) -> bool {
-        let knows_more = |(report, _): &(Report, Instant)| report.revision() > Some(self.core.machine().config.revision());
+        let knows_more = |(report, _): &(Report, Instant)| report.rank() > Some(self.core.machine().config.rank());
         matches!(command, Command::MemoryLost { node, .. } if self.reports.get(node).is_some_and(knows_more))
             || self.shared.membership.lock().holds_back(command)
     }
@@ -789,7 +810,10 @@ impl RaftTask {
             let up: Vec<String> = config.up().iter().map(NodeId::to_string).collect();
             tracing::info!("epoch {}: up are {}", config.epoch, up.join(" "));
         }
-        self.shared.show_config(&Arc::new(config.clone()));
+        // The lock lets the view and the position change together.
+        let (mut applied, config) = (self.shared.applied.lock(), Arc::new(config.clone()));
+        self.shared.show_config(&config);
+        *applied = Some((self.core.applied(), config));
     }
 
     /// Replies to requests may have arrived within a snapshot from the leader.
@@ -818,7 +842,7 @@ async fn saving(slot: &mut Option<BoxFuture<'static, (Result<(), StoreError>, Sa
     }
 }
 
-async fn tick_membership(shared: Weak<Shared>, every: std::time::Duration) {
+async fn tick_membership(shared: Weak<Shared>, every: Duration) {
     let mut ticks = tokio::time::interval(every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

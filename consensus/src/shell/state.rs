@@ -222,7 +222,7 @@ impl StateDir {
         let me = self.identity.node;
         let known = newest(&saved).ok();
         if let Some(config) = &known {
-            let later = kept.filter(|kept| kept.revision() > config.revision());
+            let later = kept.filter(|kept| kept.rank() > config.rank());
             if later.is_some_and(|later| !others_vote(later, me) && !others_vote(config, me)) {
                 return Err(StateError::Outdated(dir.to_owned()));
             }

@@ -60,7 +60,7 @@ impl Survivor {
     pub fn find(dir: &Path, kept: Option<Config>) -> Result<Survivor, StateError> {
         let state = open(dir)?;
         let mut saved = state.store.load()?;
-        let is_old = newest(&saved).is_ok_and(|own| kept.as_ref().is_some_and(|kept| kept.revision() > own.revision()));
+        let is_old = newest(&saved).is_ok_and(|own| kept.as_ref().is_some_and(|kept| kept.rank() > own.rank()));
         let lost = is_old || saved.snapshot.index == 0 && saved.memory > 0;
         if let Some(with_config) = kept.filter(|_| lost).and_then(|config| with_config(&saved, config)) {
             saved = with_config;
@@ -104,8 +104,9 @@ impl Survivor {
     pub fn go_on_alone(self) -> Result<PathBuf, StateError> {
         let batch = refound(&self.saved, self.node()).map_err(|e| StateError::Refused(e.to_string()))?;
         let (store, kept) = (self.dir.join("raft.redb"), self.dir.join("raft.redb.before-recover"));
-        std::fs::copy(&store, &kept).map_err(io(&kept))?;
-        File::open(&kept).and_then(|file| file.sync_all()).map_err(io(&kept))?;
+        // A part of the copy would only take the space that is lacking.
+        let copied = std::fs::copy(&store, &kept).and_then(|_| File::open(&kept)?.sync_all());
+        copied.inspect_err(|_| drop(std::fs::remove_file(&kept))).map_err(io(&kept))?;
         self.state.store.save_blocking(batch)?;
         Ok(kept)
     }

@@ -399,6 +399,27 @@ async fn a_restored_witness_reports_its_store() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn two_survivors_report_each_other() {
+    for has_third in [false, true] {
+        let mut world = World::of(22, 3).await;
+        (1..=3).for_each(|id| world.kill(id, true));
+        for id in 1..=2 {
+            let store = &world.stores[&id];
+            store.save(consensus::raft::refound::refound(&store.load().unwrap(), NodeId(id)).unwrap()).await.unwrap();
+            world.start(id);
+        }
+        if has_third {
+            world.start(3);
+        }
+        tokio::time::sleep(Duration::from_secs(15)).await;
+        assert_eq!([1, 2].map(|id| world.nodes[&id].findings().rival), [2, 1].map(|id| Some(NodeId(id))), "{}", world.dump());
+        world.kill(2, true);
+        tokio::time::sleep(Duration::from_secs(12)).await;
+        assert_eq!(world.nodes[&1].findings().rival, None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn one_node_forms_a_cluster() {
     let world = World::of(1, 1).await;
     let view = world.view(1).unwrap();

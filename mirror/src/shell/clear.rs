@@ -10,6 +10,7 @@ use crate::api::{Version, WriteGroup};
 use crate::bitmap::Bitmap;
 use crate::message::TAGS_MAX;
 use crate::shell::client::Client;
+use crate::shell::config_sync;
 use crate::shell::disk::{Disk, Outcome};
 use cluster::config::{Config, Waste};
 use cluster::shell::pace::{Pace, Share};
@@ -60,6 +61,7 @@ fn is_waste(client: &Client, disk: DiskId, area: &Waste) -> bool {
 
 /// Returns `None` if the caller must try again.
 async fn clear_area(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste) -> Option<()> {
+    config_sync::on_disk(disk).await;
     // A trim ends no epoch, so a repair of the former copy may still wait in the disk's queue.
     disk.barrier().await.then_some(())?;
     let mut first = 0;

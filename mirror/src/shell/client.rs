@@ -11,6 +11,7 @@ use crate::events::MirrorEvent;
 use crate::format::Digest;
 use crate::message::{Reply, Request, TAGS_MAX, WriteHead, Writer};
 use crate::shell::backlog::Backlog;
+use crate::shell::config_sync::Deletions;
 use crate::shell::meters;
 use crate::shell::rpc::Rpc;
 use crate::shell::server::Server;
@@ -95,6 +96,7 @@ pub(crate) struct Client {
     pub advanced: Mutex<Backlog>,
     /// All nodes that are up know the mirrors up to this one. So does each node that comes up later.
     known: Mutex<MirrorId>,
+    deletions: Deletions,
     pub repaired: AtomicU64,
     pub corrupt: AtomicU64,
     pub refused: AtomicU64,
@@ -123,6 +125,7 @@ impl Client {
             events,
             advanced: Mutex::default(),
             known: Mutex::default(),
+            deletions: Deletions::default(),
             repaired: AtomicU64::new(0),
             corrupt: AtomicU64::new(0),
             refused: AtomicU64::new(0),
@@ -155,6 +158,14 @@ impl Client {
                 if !lease {
                     client.wake.notify_one();
                 }
+            }
+        });
+        let holder = Arc::clone(&client);
+        tasks.spawn(async move {
+            loop {
+                holder.deletions.release(&holder).await;
+                holder.tick();
+                holder.wake.notify_one();
             }
         });
         client
@@ -196,7 +207,8 @@ impl Client {
             let peers: Vec<NodeId> = targets.iter().map(|target| target.node).filter(|node| *node != self.me).collect();
             self.links.window.lock().take(mirror, &peers, bytes)
         };
-        core.pump(mirror, lease, &mut || self.server.clock.fetch_add(1, Ordering::AcqRel) + 1, &mut take_room, out);
+        let may_send = lease && !self.deletions.is_holding();
+        core.pump(mirror, may_send, &mut || self.server.clock.fetch_add(1, Ordering::AcqRel) + 1, &mut take_room, out);
     }
 
     /// Steps the core and performs its outputs. Outputs keep the order of the steps.
@@ -389,7 +401,7 @@ impl Client {
             return true;
         }
         let newest = MirrorId(view.config.next.mirror - 1);
-        let ask = |node| -> BoxFuture<'_, _> { Box::pin(self.ask(view.epoch(), node, DiskId(0), Request::Knows(newest))) };
+        let ask = |node| -> BoxFuture<'_, _> { Box::pin(self.ask(view.epoch(), node, DiskId(0), Request::Knows(newest, None))) };
         let replies = parallel(usize::MAX, view.config.up().into_iter().map(ask).collect()).await;
         let is_known = replies.iter().all(|reply| matches!(reply, Some((Reply::Written, _))));
         if is_known {
@@ -489,6 +501,7 @@ impl Mirrors for Client {
     ) -> BoxFuture<'static, Result<Version, MirrorError>> {
         let bad = {
             let view = self.cluster.view().borrow().clone();
+            self.deletions.check(&view.config);
             let mut bad = None;
             for write in &group.writes {
                 let is_whole = write.data.as_ref().is_none_or(|data| data.len() == write.len as usize * BLOCK_SIZE);

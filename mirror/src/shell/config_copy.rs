@@ -6,23 +6,18 @@
 //!   magic "PULSARCF" | format u32 | length u32 | number u64 | blake3 of the rest (32) | configuration (postcard)
 //! ```
 //!
-//! Invariants: it is a hint, and a cluster never relies on it while it runs. People and checks of stopped clusters use it, and
-//! so does a daemon that starts without its Raft state. A torn write is detected by its checksum and leaves the other copy
-//! intact.
+//! Invariants: a cluster never reads it while it runs. People and checks of stopped clusters use it, and so does a daemon that
+//! starts without its Raft state. A torn write is detected by its checksum and leaves the other copy intact.
 //!
-//! Excludes: everything else on the disk (`format`).
+//! Excludes: when a node writes it (`config_sync`), and everything else on the disk (`format`).
 
 use crate::BlockDevice;
 use crate::format::{LOG_START, read_label};
 use bytes::Bytes;
 use cluster::config::Config;
 use cluster::config::stored::Config2;
-use cluster::{BLOCK_SIZE, BoxFuture, Cluster, View, watch};
-use parking_lot::Mutex;
+use cluster::{BLOCK_SIZE, BoxFuture};
 use std::io;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::task::{AbortHandle, JoinSet};
 
 /// The first bytes of a copy.
 pub const MAGIC: &[u8; 8] = b"PULSARCF";
@@ -31,10 +26,6 @@ pub const FORMAT: u32 = 2;
 const HEADER_BYTES: usize = 56;
 /// The first block after the labels.
 const FIRST: u64 = 2;
-/// The delay between two writes of the configuration to the disks.
-const HINT_PAUSE: Duration = Duration::from_millis(250);
-/// How long one disk may take for its copy. The next disk waits for that.
-const HINT_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The number of blocks that a disk has for one copy.
 async fn room(device: &dyn BlockDevice) -> u64 {
@@ -135,77 +126,36 @@ pub fn has_room<'a>(device: &'a dyn BlockDevice, config: &'a Config) -> BoxFutur
 /// # Errors
 /// If the disk cannot be read or written.
 pub fn write<'a>(device: &'a dyn BlockDevice, config: &'a Config) -> BoxFuture<'a, io::Result<()>> {
-    Box::pin(async move {
-        let newest = read(device).await?.map_or(0, |(number, _)| number);
-        let room = room(device).await;
-        for number in [newest + 1, newest + 2] {
-            let Some(bytes) = encode(config, number, room) else {
+    Box::pin(async move { Carried::read(device).await?.replace(device, config).await })
+}
+
+/// The newest copy of a disk. Its only writer need not read it again.
+pub(crate) struct Carried {
+    room: u64,
+    number: u64,
+    pub config: Option<Config>,
+}
+
+impl Carried {
+    pub(crate) async fn read(device: &dyn BlockDevice) -> io::Result<Carried> {
+        let (number, config) = read(device).await?.unzip();
+        Ok(Carried { room: room(device).await, number: number.unwrap_or(0), config })
+    }
+
+    pub(crate) async fn replace(&mut self, device: &dyn BlockDevice, config: &Config) -> io::Result<()> {
+        for number in [self.number + 1, self.number + 2] {
+            let Some(bytes) = encode(config, number, self.room) else {
                 tracing::warn!(
                     "the configuration is too large to store on the disks as well; offline checks will need the state directory"
                 );
-                break;
+                return Ok(());
             };
-            device.write(FIRST + number % 2 * room, vec![bytes]).await?;
+            device.write(FIRST + number % 2 * self.room, vec![bytes]).await?;
             device.flush().await?;
+            self.number = number;
         }
+        self.config = Some(config.clone());
         Ok(())
-    })
-}
-
-/// Writes a configuration to several disks. A disk that fails or hangs holds up the others only for a moment.
-pub fn write_all(devices: Vec<Arc<dyn BlockDevice>>, config: &Config) -> BoxFuture<'_, ()> {
-    Box::pin(async move {
-        for device in devices {
-            match tokio::time::timeout(HINT_TIME_MAX, write(&*device, config)).await {
-                Ok(Ok(())) => {}
-                Ok(Err(e)) => tracing::warn!("cannot write the configuration to a disk: {e}"),
-                Err(_) => tracing::warn!("writing the configuration to a disk took too long"),
-            }
-        }
-    })
-}
-
-/// Keeps a copy of the configuration on every disk, for checks of a stopped cluster.
-pub fn keep_current<'a>(cluster: &'a dyn Cluster, served: &'a Mutex<Vec<Arc<dyn BlockDevice>>>) -> BoxFuture<'a, ()> {
-    Box::pin(async move {
-        let (mut views, mut tasks) = (cluster.view(), JoinSet::new());
-        let mut followed: Vec<(Arc<dyn BlockDevice>, AbortHandle)> = Vec::new();
-        loop {
-            let devices = served.lock().clone();
-            followed
-                .extract_if(.., |(known, _)| !devices.iter().any(|device| Arc::ptr_eq(device, known)))
-                .for_each(|(_, task)| task.abort());
-            for device in devices {
-                if !followed.iter().any(|(known, _)| Arc::ptr_eq(&device, known)) {
-                    followed.push((device.clone(), tasks.spawn(follow(device, cluster.view()))));
-                }
-            }
-            while tasks.try_join_next().is_some() {}
-            tokio::time::sleep(HINT_PAUSE).await;
-            if views.changed().await.is_err() {
-                return;
-            }
-        }
-    })
-}
-
-/// Writes each new configuration to one disk. It never gives a write up: only a write that has waited for space tells the disk
-/// that there is space again.
-async fn follow(device: Arc<dyn BlockDevice>, mut views: watch::Receiver<Arc<View>>) {
-    let mut written: Option<Arc<Config>> = None;
-    loop {
-        let config = views.borrow_and_update().config.clone();
-        if config.epoch.0 > 0 && written.as_ref().is_none_or(|w| **w != *config) {
-            if let Err(e) = write(&*device, &config).await {
-                tracing::warn!("cannot write the configuration to a disk: {e}");
-            }
-            written = Some(config);
-        }
-        // Changes come in bursts when copies catch up, and only the last one matters.
-        tokio::time::sleep(HINT_PAUSE).await;
-        if views.changed().await.is_err() {
-            return;
-        }
     }
 }
 

@@ -127,6 +127,7 @@ pub(crate) struct Disk {
     discards: watch::Sender<Vec<Range<Addr>>>,
     /// The area that is being discarded, and how far. A new epoch continues there.
     pub discarded: Mutex<Option<(cluster::config::Waste, Addr)>>,
+    pub rounds: super::config_sync::Rounds,
 }
 
 impl Disk {
@@ -184,6 +185,7 @@ impl Disk {
             is_held_out: AtomicBool::new(false),
             discards: watch::Sender::new(Vec::new()),
             discarded: Mutex::new(None),
+            rounds: super::config_sync::Rounds::default(),
         });
         disk.tell_tags_lost(lost);
         let device = Arc::clone(&disk.device);

@@ -16,7 +16,7 @@ use crate::shell::replies::{Question, Replies};
 use crate::shell::rpc::Rpc;
 use crate::shell::server::Server;
 use crate::shell::tasks::Tasks;
-use crate::shell::{clear, full, recovery, resync, scrub};
+use crate::shell::{clear, config_sync, full, recovery, resync, scrub};
 use cluster::config::{Level, MemberState};
 use cluster::ids::hex;
 use cluster::{
@@ -278,6 +278,9 @@ impl Mirror {
                 let tasks = Tasks::default();
                 let is_new = core.label().epoch == Epoch(0);
                 let disk = Disk::start(device, core, on_news, &tasks);
+                if !self.options.is_offline {
+                    config_sync::follow(Arc::clone(&disk), self.cluster.view(), &tasks);
+                }
                 self.server.add_disk(id, Arc::clone(&disk));
                 let view = self.cluster.view().borrow().clone();
                 let has_copies = view.config.mirrors.values().any(|mirror| mirror.members.iter().any(|copy| copy.disk == id));
@@ -329,9 +332,20 @@ impl Mirror {
         })
     }
 
-    /// The device of a disk that is served here, for data that other layers keep on the disk.
-    pub fn device(&self, id: DiskId) -> Option<Arc<dyn BlockDevice>> {
-        self.server.disks().into_iter().find(|(disk, _)| *disk == id).map(|(_, disk)| disk.device())
+    /// The devices of the disks that are served here.
+    pub fn devices(&self) -> Vec<Arc<dyn BlockDevice>> {
+        self.server.disks().into_iter().map(|(_, disk)| disk.device()).collect()
+    }
+
+    /// Waits until the disks of all nodes carry the configuration that this node knows now. It then survives the loss of every
+    /// node's Raft state. Slow disks and nodes get a few seconds, if another disk carries it.
+    pub fn until_config_is_on_disks(&self) -> BoxFuture<'_, ()> {
+        Box::pin(config_sync::on_all_disks(&self.client))
+    }
+
+    /// Likewise for this node's disks, however slow they are.
+    pub fn until_config_is_on_own_disks(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move { _ = config_sync::on_own_disks(&self.server).await })
     }
 
     #[cfg(test)]

@@ -5,6 +5,7 @@ pub(crate) mod backlog;
 pub(crate) mod clear;
 pub(crate) mod client;
 pub mod config_copy;
+pub(crate) mod config_sync;
 pub(crate) mod device;
 pub(crate) mod disk;
 mod fetch;

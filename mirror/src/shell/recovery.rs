@@ -29,6 +29,7 @@ use crate::message::{Reply, Request, UNCERTAIN_BYTES, WriteHead, WriteMode, Writ
 use crate::replica::{DiskCore, Incoming, counter};
 use crate::shell::clear::distrust_free_space;
 use crate::shell::client::{Client, sources};
+use crate::shell::config_sync;
 use crate::shell::disk::{Disk, Outcome};
 use crate::shell::server::Copy;
 use bytes::Bytes;
@@ -75,6 +76,7 @@ pub(crate) async fn recover(client: &Client, view: &Arc<View>) {
         })
     });
     crate::shell::tasks::parallel(16, work.collect()).await;
+    config_sync::on_own_disks(&client.server).await;
     // Excluded disks took no part in this recovery.
     for (id, disk) in client.server.disks().into_iter().filter(|(id, _)| view.config.serves(*id)) {
         let copies = places(&view.config, id, |state| *state == MemberState::InSync);

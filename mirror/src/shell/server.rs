@@ -16,6 +16,7 @@ use crate::message::{
 };
 use crate::probation::Probation;
 use crate::replica::{Incoming, counter};
+use crate::shell::config_sync;
 use crate::shell::disk::{Disk, Faulted, Got, Outcome};
 use crate::shell::patient::Condition;
 use crate::shell::progress::Progress;
@@ -25,7 +26,11 @@ use cluster::{Cluster, Command, DiskId, Epoch, Incarnation, Layer, MirrorId, Vec
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use tokio::sync::{Notify, broadcast, oneshot};
+
+/// The interval between two looks at this node's position in the log.
+const POSITION_POLL: Duration = Duration::from_millis(5);
 
 /// Called with the reply to a write.
 pub(crate) type Respond = Box<dyn FnOnce(Reply) + Send>;
@@ -342,6 +347,12 @@ impl Server {
     pub(crate) async fn serve(&self, epoch: Epoch, disk: DiskId, request: Request) -> (Reply, Vec<Bytes>) {
         // A request of a newer epoch waits until that epoch is adopted here. This is the fence.
         let mut views = self.cluster.view();
+        if let Request::Knows(_, Some(position)) = request {
+            // An entry of the log may leave the view as it is.
+            while self.cluster.position() < position && views.borrow().epoch() <= epoch {
+                tokio::time::sleep(POSITION_POLL).await;
+            }
+        }
         loop {
             self.adopt();
             let view = self.view();
@@ -349,7 +360,7 @@ impl Server {
             if adopted > epoch {
                 return (Reply::Stale { epoch: adopted }, Vec::new());
             }
-            if adopted == epoch && !matches!(request, Request::Knows(mirror) if mirror.0 >= view.config.next.mirror) {
+            if adopted == epoch && !matches!(request, Request::Knows(mirror, _) if mirror.0 >= view.config.next.mirror) {
                 break;
             }
             if views.changed().await.is_err() {
@@ -486,13 +497,15 @@ impl Server {
             Request::Newer { mirror, first, counter } => super::newer::answer(&copy(mirror)?, first, counter).await,
             Request::Owners { mirror, claims } => super::owners::answer(&copy(mirror)?, &claims).await,
             Request::Activity => Reply::Activity(self.activity.load(Ordering::Relaxed)),
-            Request::Knows(_) => {
-                // The configuration's copy on a disk lags behind. After a power loss, only the label can reveal that.
-                let config = Arc::clone(&self.view().config);
-                for (mirror, _, copy) in self.copies().into_iter().rev().filter(|(_, disk, _)| config.serves(*disk)) {
-                    copy.disk.note_mirror(mirror).await;
+            Request::Knows(newest, position) => {
+                let (carrying, config) = (config_sync::on_own_disks(self).await, Arc::clone(&self.view().config));
+                // A disk may have missed the configuration. After a power loss, only its label can reveal that.
+                for (mirror, disk, copy) in self.copies().into_iter().rev() {
+                    if mirror <= newest && config.serves(disk) {
+                        copy.disk.note_mirror(mirror).await;
+                    }
                 }
-                Reply::Written
+                position.map_or(Reply::Written, |_| Reply::Index(carrying))
             }
             Request::HasRoom => match self.state.lock().disks.get(&disk) {
                 Some(disk) if !disk.is_faulted() && disk.condition().borrow().no_room.is_none() => Reply::Written,
@@ -521,7 +534,7 @@ impl Server {
         while self.cluster.view().borrow().config.disks.get(&disk).is_some_and(|d| !known(d.health)) {
             if let Err(e) = self.cluster.propose(command.clone()).await {
                 tracing::warn!("cannot report the health of {disk}: {e}");
-                tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+                tokio::time::sleep(Duration::from_millis(200)).await;
             }
         }
     }

@@ -79,7 +79,7 @@ async fn failed_writes_of_other_layers_count() {
     let world = World::new(73, 3, 2).await;
     world.in_sync().await;
     world.disks[&1].inject(Fault::WriteError);
-    let device = world.nodes[&1].1.device(DiskId(1)).unwrap();
+    let device = world.nodes[&1].1.devices().remove(0);
     assert!(crate::config_copy::write(&*device, &world.group.config()).await.is_err());
     until(|| world.health(1) == DiskHealth::Failed).await;
 }

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+mod config_sync;
 mod discards;
 mod disk;
 mod faults;

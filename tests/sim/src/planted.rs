@@ -162,6 +162,9 @@ impl Cluster for Wrapped {
     fn now(&self) -> Instant {
         self.inner.now()
     }
+    fn position(&self) -> u64 {
+        self.inner.position()
+    }
     fn finish(&self, epoch: Epoch, layer: Layer) {
         self.inner.finish(epoch, layer);
     }

@@ -41,7 +41,7 @@ fn alive(config: &Config, me: NodeId) -> Vec<NodeId> {
 /// The running nodes with a Raft state that could continue the cluster. A node that gives no report counts.
 fn voting(alive: &[NodeId], reports: &Reports, me: &Survivor) -> Vec<NodeId> {
     let stored: Vec<NodeId> = alive.iter().copied().filter(|id| !reports.get(id).is_some_and(Report::is_lost)).collect();
-    let is_old = |id| reports.get(id).is_some_and(|report| report.revision() < Some(me.config.revision()));
+    let is_old = |id| reports.get(id).is_some_and(|report| report.rank() < Some(me.config.rank()));
     if me.has_forgotten && stored.iter().all(is_old) { Vec::new() } else { stored }
 }
 
@@ -72,7 +72,7 @@ fn kept(settings: &Settings) -> Outcome<Option<Config>> {
         let mut newest: Option<Config> = None;
         for device in devices {
             let found = config_copy::read(&device).await.ok().flatten().map(|(_, config)| config);
-            newest = newest.into_iter().chain(found).max_by_key(Config::revision);
+            newest = newest.into_iter().chain(found).max_by_key(Config::rank);
         }
         Ok(newest)
     })
@@ -104,8 +104,8 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
     if voting.len() + votes_here > voters / 2 {
         bail!("with {} and this node, the cluster has its majority: run 'pulsar start' here", names(&voting));
     }
-    let newest = reports.iter().max_by_key(|(_, report)| report.revision());
-    if let Some((id, _)) = newest.filter(|(_, report)| report.revision() > Some(config.revision())) {
+    let newest = reports.iter().max_by_key(|(_, report)| report.rank());
+    if let Some((id, _)) = newest.filter(|(_, report)| report.rank() > Some(config.rank())) {
         let name = node_name(&config, *id);
         bail!("{name} knows a later state: run 'pulsar stop' and 'pulsar recover' there");
     }

@@ -29,8 +29,7 @@ struct Carried {
 impl Carried {
     /// A later configuration ranks higher. Older programs also add file systems and mirrors within a revision.
     fn rank(&self) -> impl Ord + use<> {
-        let Config { next, filesystems, .. } = &self.config;
-        (self.config.revision(), next.fs, next.mirror, filesystems.values().filter(|fs| fs.formatted).count(), self.is_certain)
+        (self.config.rank(), self.config.next.fs, self.config.next.mirror, self.is_certain)
     }
 }
 

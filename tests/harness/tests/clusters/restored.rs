@@ -105,6 +105,23 @@ fn recover_refuses_a_store_behind_running_disks() {
     refused(&cluster, 1, &["recover", "--accept-loss"], "knows a later state");
 }
 
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn acknowledged_commands_are_on_all_disks() {
+    let cluster = RealCluster::up(&Options::default());
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let carried = |node| {
+        let device = FileDevice::open_read_only(cluster.disk(node)).expect("a disk");
+        let (_, config) = runtime.block_on(config_copy::read(&device)).expect("a read").expect("a configuration");
+        (config.snapshots.values().map(|snapshots| snapshots.shown().count()).sum::<usize>(), config.placement.labels.len())
+    };
+    let commands = [("snapshot create dev a", (1, 0)), ("node label n1 rack=a", (1, 1)), ("snapshot delete dev a", (0, 1))];
+    for (node, (command, wanted)) in (1..).zip(commands) {
+        pulsar(&cluster, node, &Vec::from_iter(command.split(' ')));
+        assert_eq!([1, 2, 3].map(carried), [wanted; 3], "{command}");
+    }
+}
+
 /// Programs may write under a snapshot before the disks' configuration lists it. The blocks that it has kept stay on the disks.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
