@@ -67,6 +67,13 @@ impl Note {
         write_atomically(&directory.join(&self.key).with_extension("json"), &serde_json::to_vec(self)?, 0o600)?;
         std::fs::File::open(state_dir)?.sync_all()
     }
+
+    /// Takes this note back, because the loss has not happened.
+    pub fn withdraw(&self, state_dir: &Path) -> io::Result<()> {
+        let directory = state_dir.join(NOTES);
+        std::fs::remove_file(directory.join(&self.key).with_extension("json"))?;
+        std::fs::File::open(directory)?.sync_all()
+    }
 }
 
 fn read<T: DeserializeOwned>(file: &Path) -> io::Result<T> {

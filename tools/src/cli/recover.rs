@@ -130,9 +130,12 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
         );
         return Ok(0);
     }
-    let noted = Note::unbounded(Cause::Accepted).leave(&settings.state_dir);
-    noted.context(|| format!("cannot write to {}; nothing was changed", settings.state_dir.display()))?;
-    let kept = node.go_on_alone().context(|| "cannot continue with this node alone; nothing was changed".into())?;
+    // The note comes first, so that no crash hides the loss.
+    let (note, dir) = (Note::unbounded(Cause::Accepted), &settings.state_dir);
+    let noted = note.leave(dir).context(|| format!("cannot write to {}; nothing was changed", dir.display()));
+    let kept =
+        noted.and_then(|()| node.go_on_alone().context(|| "cannot continue with this node alone; nothing was changed".into()));
+    let kept = kept.inspect_err(|_| drop(note.withdraw(dir)))?;
     say!("This node is now the only voter. Its previous state is in {}.", kept.display());
     say!("Next: 'pulsar start', and 'mount -a' if a mount was still waiting. Running nodes then rejoin.");
     if !all_follow {

@@ -312,6 +312,10 @@ fn a_sole_voter_recovers_from_its_disks() {
     cluster.stop(&[1]);
     fs::remove_file(cluster.dir().join("state/n1/data/raft.redb")).expect("the Raft state can be removed");
     refused(&cluster, 1, &["start"], "pulsar recover");
+    let state = cluster.dir().join("state/n1/data");
+    sh(&state, "ln -s nowhere/file raft.redb.before-recover");
+    refused(&cluster, 1, &["recover", "--accept-loss"], "nothing was changed");
+    assert_eq!(sh(&state, "find . -path './losses.d/*' -o -name '*.before-recover'"), "");
     pulsar(&cluster, 1, &["recover", "--accept-loss"]);
     cluster.start(&[1]);
     let file = cluster.mount(1).join("file");
