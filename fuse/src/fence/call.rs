@@ -42,7 +42,7 @@ impl Call {
         let is_late = match self.source {
             // An asynchronous write can outlive its thread, and arrive when that is gone.
             Source::Thread(thread) | Source::Synchronous(thread) => thread.fate() != Fate::Alive,
-            Source::Mappings => self.fence.has_dead_mapper(self.ino),
+            Source::Mappings => self.fence.has_dead_mapper(self.ino) && !self.fence.are_pages_spared(self.ino),
         };
         if is_late {
             // The kernel sends only some of a dead program's requests at a time.

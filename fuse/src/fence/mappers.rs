@@ -11,7 +11,7 @@
 //! Excludes: processes that touch only pages that others have read in.
 
 use crate::caller::Thread;
-use crate::outlive::ledger::{Fact, Ledger};
+use crate::outlive::ledger::{Fact, Ledger, Mirrored};
 use lru::LruCache;
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -41,6 +41,10 @@ impl Mapper {
 pub(super) struct Mappers {
     /// With each: how often this node had been declared dead when the process came.
     all: BTreeMap<Mapper, u64>,
+    /// By file: see [`Fact::Stamp`].
+    pub(super) stamps: Mirrored<u64, (i64, u32)>,
+    /// By file: the last death of this node after which the stamp was checked, and whether the file still had it.
+    pub(super) verdicts: BTreeMap<u64, (u64, bool)>,
     /// Handles and threads.
     seen: LruCache<(u64, u32), ()>,
     ledger: Arc<Ledger>,
@@ -48,7 +52,8 @@ pub(super) struct Mappers {
 
 impl Mappers {
     pub(super) fn new(ledger: Arc<Ledger>) -> Mappers {
-        Mappers { all: BTreeMap::new(), seen: LruCache::new(THREADS_MAX), ledger }
+        let stamps = Mirrored::new(&ledger, |node, changed| Fact::Stamp { node, changed });
+        Mappers { all: BTreeMap::new(), stamps, verdicts: BTreeMap::new(), seen: LruCache::new(THREADS_MAX), ledger }
     }
 
     /// Whether a thread reads pages through a handle for the first time.
@@ -66,6 +71,10 @@ impl Mappers {
     pub(super) fn remove(&mut self, mapper: Mapper) {
         self.all.remove(&mapper);
         self.ledger.erase(mapper.fact());
+        if self.of(mapper.node).next().is_none() {
+            self.stamps.remove(&mapper.node);
+            self.verdicts.remove(&mapper.node);
+        }
     }
 
     /// The mappers of a file, each with its number from `add`.

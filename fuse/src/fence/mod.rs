@@ -6,7 +6,8 @@
 //!
 //! **Late changes.** When a node is declared dead, a program on another node can take over the work of a program here. If the
 //! program here is killed, its waiting calls and its mapped pages would still overwrite the new work. So the mount is *wary* for
-//! a while after its return, and looks for a kill before each commit.
+//! a while after its return, and looks for a kill before each commit. Pages that a living program shares must go only if another
+//! node has changed their file.
 //!
 //! Invariants:
 //! - The disk reports commits and losses under one lock. So the table has a loss before any commit that follows it.
@@ -29,7 +30,7 @@ pub use report::{BarReason, BarredProgram, Lost, LostLock};
 use super::caller::{Actor, Actors, Fate, Program, Thread, Ticks};
 use super::kernel::Lifetime;
 use super::outlive::ledger::{Fact, Ledger};
-use fs::Ino;
+use fs::{Ino, Time};
 use fuser::FileHandle;
 use losses::Losses;
 use mappers::{Mapper, Mappers};
@@ -103,8 +104,10 @@ impl Fence {
     pub(super) fn restore(&self, facts: &[Fact]) {
         self.spoiling(|losses| losses.restore(facts));
         for &fact in facts {
-            if let Fact::Mapper { node, handle, process } = fact {
-                self.mappers.lock().add(Mapper { node, handle, process }, 0);
+            match fact {
+                Fact::Mapper { node, handle, process } => self.mappers.lock().add(Mapper { node, handle, process }, 0),
+                Fact::Stamp { node, changed } => self.mappers.lock().stamps.insert(node, changed),
+                _ => {}
             }
         }
     }
@@ -194,12 +197,47 @@ impl Fence {
         }
     }
 
-    /// The kernel gets pages of a file for a thread, through a handle that allows stores.
-    pub(super) fn mapped(&self, node: u64, handle: u64, thread: Thread) {
+    /// The kernel gets pages of a file for a thread, through a handle that allows stores. Returns whether the thread is new.
+    pub(super) fn mapped(&self, node: u64, handle: u64, thread: Thread) -> bool {
         let is_new = self.mappers.lock().is_new(handle, thread);
         if is_new && let Some(Thread(process)) = thread.process() {
             self.mappers.lock().add(Mapper { node, handle, process }, self.deaths.load(SeqCst));
         }
+        is_new
+    }
+
+    pub(super) fn has_mappers(&self, ino: Ino) -> bool {
+        self.mappers.lock().of(ino.0).next().is_some()
+    }
+
+    pub(super) fn has_living_mapper(&self, ino: Ino) -> bool {
+        let mappers = Vec::from_iter(self.mappers.lock().of(ino.0));
+        mappers.iter().any(|(mapper, _)| Thread(mapper.process).fate() == Fate::Alive)
+    }
+
+    /// Takes a mapped file's time of change, before or after a change by this node. The first time after a death shows whether
+    /// another node has changed the file meanwhile.
+    pub(super) fn stamp(&self, ino: Ino, changed: Time) {
+        let (mut mappers, changed, deaths) = (self.mappers.lock(), (changed.seconds, changed.nanos), self.deaths.load(SeqCst));
+        if mappers.of(ino.0).next().is_none() {
+            return;
+        }
+        if mappers.verdicts.get(&ino.0).is_none_or(|(death, _)| *death < deaths) {
+            let is_unchanged = mappers.stamps.get(&ino.0) == Some(&changed);
+            mappers.verdicts.insert(ino.0, (deaths, is_unchanged));
+        }
+        // If the daemon crashes while it drops pages, the next one must drop the rest.
+        if mappers.verdicts[&ino.0].1 || self.calm_since().is_some() || !mappers.stamps.contains_key(&ino.0) {
+            // Two requests can overtake each other.
+            let newest = mappers.stamps.get(&ino.0).map_or(changed, |before| changed.max(*before));
+            mappers.stamps.insert(ino.0, newest);
+        }
+    }
+
+    /// Whether a living program needs the pages of a file, and no other node has changed it since this one was declared dead.
+    fn are_pages_spared(&self, ino: Ino) -> bool {
+        let is_unchanged = self.mappers.lock().verdicts.get(&ino.0) == Some(&(self.deaths.load(SeqCst), true));
+        is_unchanged && self.has_living_mapper(ino)
     }
 
     /// Whether pages of a file may hold stores that a dead program made before this node was declared dead.

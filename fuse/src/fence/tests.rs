@@ -347,6 +347,22 @@ async fn only_a_death_stops_killed_programs() {
 }
 
 #[tokio::test]
+async fn a_survivor_keeps_an_unchanged_file() {
+    for (changed, survives, is_written) in [(5, true, true), (6, true, false), (5, false, false)] {
+        let (fence, killed, survivor) = (fence(), Running::start(), Running::start());
+        let time = |seconds| Time { seconds, nanos: 0 };
+        [&killed, &survivor].into_iter().for_each(|program| _ = fence.mapped(FILE.0, 1, program.thread()));
+        fence.stamp(FILE, time(5));
+        let fence = after_crash(&fence);
+        // The second time is that of this node's own write.
+        [changed, 7].into_iter().for_each(|seconds| fence.stamp(FILE, time(seconds)));
+        let _survivor = Some(survivor).filter(|_| survives);
+        drop(killed);
+        assert_eq!(fence.are_pages_spared(FILE), is_written, "{changed} {survives}");
+    }
+}
+
+#[tokio::test]
 async fn a_write_that_outlives_its_thread_fails() {
     let (fence, gone) = (fence(), Running::start().source());
     assert!(passes(&fence, gone).await);

@@ -89,6 +89,8 @@ pub(crate) enum Fact {
     Barred { session: u32, at: u64, ino: Ino },
     /// A process may store into the pages of a file.
     Mapper { node: u64, handle: u64, process: u32 },
+    /// A mapped file had this time of change when this node last wrote it, or gave it a mapper.
+    Stamp { node: u64, changed: (i64, u32) },
     /// Node 1 is a hidden root, and the file system's root has its own number.
     HiddenRoot,
     /// The mount shows this snapshot. Its name may belong to another one by now.
@@ -164,6 +166,7 @@ impl Fact {
             Fact::Seen(Seen { ino, generation, program, is_replaced }) => [24, ino.0, generation, program.0, is_replaced.into()],
             Fact::Witness { ino, generation, program, at } => [25, ino.0, generation, program.0, at.0],
             Fact::Untold { process, at, ino } => [26, process.into(), at.0, ino.0, 0],
+            Fact::Stamp { node, changed: (seconds, nanos) } => [27, node, seconds.cast_unsigned(), nanos.into(), 0],
         }
     }
 
@@ -197,6 +200,7 @@ impl Fact {
             24 => Fact::Seen(Seen { ino: Ino(a), generation: b, program: Program(c), is_replaced: d != 0 }),
             25 => Fact::Witness { ino: Ino(a), generation: b, program: Program(c), at: Ticks(d) },
             26 => Fact::Untold { process: a as u32, at: Ticks(b), ino: Ino(c) },
+            27 => Fact::Stamp { node: a, changed: (b.cast_signed(), c as u32) },
             _ => return None,
         })
     }
@@ -423,6 +427,7 @@ mod tests {
             Fact::Witness { ino: Ino(1), generation: 2, program: Program(3), at: Ticks(4) },
             Fact::Untold { process: 1, at: Ticks(2), ino: Ino(3) },
             Fact::Mapper { node: 1, handle: 2, process: 3 },
+            Fact::Stamp { node: 1, changed: (-2, 3) },
             Fact::HiddenRoot,
             Fact::Pinned(Cut(7)),
         ];

@@ -6,14 +6,14 @@
 //! |---|---|
 //! | a change that the crashed daemon had received | It may have taken effect. A repeated append would write twice. |
 //! | a request that was in flight in two crashes | It may be their cause. |
-//! | a request of a thread that is being killed | The thread could not end otherwise. It may belong to the crashed daemon. |
+//! | a request of a thread that is being killed | The thread could not end otherwise. It may belong to the crashed daemon. A page that a living program shares still waits. |
 //! | FLUSH | Each `exec` and `exit` closes descriptors, also in the shell that starts the next daemon. |
 //! | a request of `umount` | Users must be able to remove the mount. |
 //!
 //! All others return to the kernel's queue for the next daemon. The room drops FORGET, which costs that daemon one idle record.
 
 use super::ledger::{Fact, Ledger};
-use crate::caller::Thread;
+use crate::caller::{Fate, Thread};
 use crate::kernel::invalidate::Device;
 use crate::kernel::own_fds::clone_device;
 use crate::mount::TRANSFER_MAX;
@@ -99,6 +99,8 @@ pub struct WaitingRoom {
     ledger: Ledger,
     /// The locks in the ledger, by file and owner.
     locks: HashMap<(ObjectId, u64), Vec<Fact>>,
+    /// The processes that have mapped each file.
+    mappers: HashMap<u64, Vec<Thread>>,
     buffer: Vec<u8>,
     /// The requests that the room may have to refuse.
     waiting: Vec<Request>,
@@ -114,13 +116,16 @@ impl WaitingRoom {
     pub fn open(fuse: &OwnedFd, ledger: &OwnedFd, suspects: &BTreeSet<u64>) -> io::Result<WaitingRoom> {
         let device = Device::new(clone_device(fuse.as_raw_fd(), OFlag::O_NONBLOCK)?);
         let (ledger, mut locks) = (Ledger::open(ledger.as_fd())?, HashMap::<_, Vec<_>>::new());
+        let mut mappers = HashMap::<_, Vec<_>>::new();
         for fact in ledger.facts() {
-            if let Fact::Lock(claim) = fact {
-                locks.entry((claim.target.object, claim.owner)).or_default().push(fact);
+            match fact {
+                Fact::Lock(claim) => locks.entry((claim.target.object, claim.owner)).or_default().push(fact),
+                Fact::Mapper { node, process, .. } => mappers.entry(node).or_default().push(Thread(process)),
+                _ => {}
             }
         }
         let buffer = vec![0; BUFFER_BYTES];
-        let mut room = WaitingRoom { device, ledger, locks, buffer, waiting: Vec::new(), suspects: BTreeSet::new() };
+        let mut room = WaitingRoom { device, ledger, locks, mappers, buffer, waiting: Vec::new(), suspects: BTreeSet::new() };
         // The daemon never saw the requests in the kernel's queue. It had received all others that the kernel sends again.
         let unseen: BTreeSet<u64> = room.receive()?.iter().map(Request::identity).collect();
         room.device.resend()?;
@@ -193,8 +198,10 @@ impl WaitingRoom {
 
     /// Lets the threads go that are being killed, or that wait for a lock and have got a signal. Call this regularly.
     pub fn release_signalled(&mut self) {
+        let is_shared = |node| self.mappers.get(&node).is_some_and(|all| all.iter().any(|mapper| mapper.fate() == Fate::Alive));
         let goes = |request: &mut Request| match request.kind {
             Kind::LockWait => Thread(request.thread).is_interrupted(),
+            Kind::Page => Thread(request.thread).is_killed() && !is_shared(request.node),
             _ => Thread(request.thread).is_killed(),
         };
         let signalled: Vec<Request> = self.waiting.extract_if(.., goes).collect();

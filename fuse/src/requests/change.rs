@@ -1,11 +1,11 @@
 //! Changes of an inode by programs: writes, reservations, copies and new attributes. The steps around every such change are here.
 
-use super::context::Context;
+use super::context::{Context, LOOK};
 use crate::caller::{Rights, permissions};
 use crate::fence::Source;
 use crate::kernel::cached::Reach;
 use fs::ops::data::Terms;
-use fs::{Attributes, FsError, SetAttributes};
+use fs::{Attributes, FsError, Ino, SetAttributes};
 use fuser::{FileHandle, INodeNo};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -110,6 +110,15 @@ impl Context {
         Some(result)
     }
 
+    /// Gives the fence the time of a file's last change, if programs have mapped the file.
+    pub(crate) async fn stamp(&self, node: INodeNo) {
+        if self.fence.has_mappers(Ino(node.0))
+            && let Ok(found) = self.fs.attributes(self.ino(node)).await
+        {
+            self.fence.stamp(found.ino, found.ctime);
+        }
+    }
+
     /// Changes a file's data for a program. `body` makes the change on the terms that it gets, and returns what the change did.
     ///
     /// - The change fails with `EIO` if a loss has spoiled one of the handles. That can happen while it waits for a
@@ -135,20 +144,25 @@ impl Context {
         };
         let mut changing = self.change(ino.0, caller.thread.0, append);
         let result = async {
+            self.stamp(ino).await;
             self.admit_to(author, self.ino(ino), true).await?;
             let (value, reach) = body(terms).await?;
             if let Some(changing) = &mut changing {
                 changing.reach(reach);
             }
+            self.stamp(ino).await;
             if let Some(data_only) = sync {
                 self.sync(self.ino(ino), Some(handle), data_only).await?;
             }
             Ok(value)
         };
-        // A killed program must be able to exit while the cluster is out of reach.
+        // A killed program must be able to exit while the cluster is out of reach, unless a living one shares its pages.
         let is_given_up = async {
             caller.thread.killed().await;
             self.is_stuck().await;
+            while self.fence.has_living_mapper(self.ino(ino)) {
+                tokio::time::sleep(LOOK).await;
+            }
         };
         let is_stopping = async { drop(self.refuses_stores.subscribe().wait_for(|refuses| *refuses).await) };
         let result = tokio::select! {

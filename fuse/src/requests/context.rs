@@ -41,7 +41,7 @@ use tokio::sync::watch;
 /// Once this node has been unable to make anything durable for this long, closing a file no longer waits for the cluster.
 const STUCK: Duration = Duration::from_secs(2);
 /// How often a close checks for that.
-const LOOK: Duration = Duration::from_millis(100);
+pub(super) const LOOK: Duration = Duration::from_millis(100);
 
 /// A mount as one request sees it, or as its upkeep does.
 pub(crate) struct Context {

@@ -461,6 +461,9 @@ impl fuser::Filesystem for Fuse {
         let fills_pages = owner.is_none();
         operation!(self, request, READ, OnKill::StopUnasked, |cx, start, thread| {
             let (node, size, began) = (cx.ino(ino), size.min(TRANSFER_MAX), cx.twins.begin());
+            if fills_pages && handles::reads_and_writes(handle) && cx.fence.mapped(ino.0, handle.0, Thread(thread)) {
+                cx.stamp(ino).await;
+            }
             let read = match handles::is_unnoticed(handle) {
                 true => cx.fs.read_unnoticed(node, offset, size),
                 false => cx.fs.read(node, offset, size),
@@ -470,9 +473,6 @@ impl fuser::Filesystem for Fuse {
                 Ok(data) => {
                     if fills_pages {
                         cx.cache.record_pages(ino.0, thread, data.version());
-                        if handles::reads_and_writes(handle) {
-                            cx.fence.mapped(ino.0, handle.0, Thread(thread));
-                        }
                         if cx.handles.may_be_mapped(ino.0) {
                             cx.twins.got(began, ino.0, offset, size.into(), data.clone());
                         }

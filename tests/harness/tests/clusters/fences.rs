@@ -238,29 +238,46 @@ fn a_crash_after_fsync_raises_no_alarm() {
     assert_eq!(pulsar(&cluster, 1, &["losses"]), "no losses\n");
 }
 
-/// One crash takes a closed file's data from a script, the lock of a job, and a page that two programs share.
+/// One crash takes a closed file's data from a script, and the lock of a job.
 ///
 /// semantics.md: "No program silently sees a file go back."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn no_program_continues_on_lost_state() {
     let Some(cluster) = cluster() else { return };
-    sh(&cluster.mount(1), "echo old | tee counter mapped > lock; sync counter mapped lock");
+    sh(&cluster.mount(1), "echo old | tee counter > lock; sync counter lock");
     let [mut script, mut job] = [(); 2].map(|()| Session::start(&cluster));
-    let [mut killed, mut survivor] = [(); 2].map(|()| worker(&cluster.mount(1).join("mapped")));
-    assert_eq!([survivor.ask("store 0 old"), survivor.ask("sync 0"), killed.ask("store 0 bad")], [ok(), ok(), ok()]);
     assert_eq!(job.run("exec 9<n1/lock && flock 9"), Ok(()));
     assert_eq!(script.run(&format!("echo new >>n1/counter && kill -9 {}", daemon(&cluster, 1))), Ok(()));
-    assert!(killed.kill().is_ok());
     sh(&cluster.mount(2), "flock -w 60 lock true");
     cluster.start(&[1]);
     assert!(script.is_refused("cat n1/counter"));
     assert_eq!(sh(&cluster.mount(1), "cat counter"), "old\n", "this session has never seen more");
     assert!(job.is_refused("mkdir n1/result"));
     assert_eq!(job.run("exec 9<&- && mkdir n1/result"), Ok(()));
-    soon("the survivor's error", || survivor.ask("read 0") == Err(libc::EIO));
-    drop(survivor);
-    assert_eq!(sh(&cluster.mount(1), "cat mapped"), "old\n");
+}
+
+/// Each file has a mapper that is killed while the daemon is down, and a user that survives. That of `open` has mapped nothing.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn survivors_keep_their_pages_or_fail() {
+    let Some(cluster) = cluster() else { return };
+    sh(&cluster.mount(2), "echo old | tee kept changed > open; sync kept changed open");
+    let workers = || ["kept", "changed", "open"].map(|name| worker(&cluster.mount(1).join(name)));
+    let (mut killed, mut survivors) = (workers(), workers());
+    for survivor in &mut survivors[..2] {
+        assert_eq!([survivor.ask("store 0 one"), survivor.ask("sync 0")], [ok(), ok()]);
+    }
+    killed.iter_mut().for_each(|mapper| assert_eq!(mapper.ask("store 0 two"), ok()));
+    crash_at_once(&cluster, 1);
+    killed.iter().for_each(|mapper| kill(Pid::from_raw(mapper.pid().cast_signed()), Signal::SIGKILL).expect("it runs"));
+    assert!(killed[2].kill().is_ok());
+    sh(&cluster.mount(2), "echo new | dd of=changed conv=notrunc,fsync");
+    cluster.start(&[1]);
+    assert!(killed.iter_mut().all(|mapper| mapper.kill().is_ok()));
+    assert_eq!(survivors.each_mut().map(|survivor| survivor.ask("sync 0")), [ok(), Err(libc::EIO), Err(libc::EIO)]);
+    assert_eq!(survivors.each_mut().map(|survivor| survivor.ask("read 0").err()), [None, Some(libc::EIO), Some(libc::EIO)]);
+    assert_eq!(sh(&cluster.mount(2), "cat kept changed open"), "two\nnew\nold\n");
 }
 
 /// semantics.md: "No descriptor and no working directory ever reaches the new file."
