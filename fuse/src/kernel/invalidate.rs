@@ -227,8 +227,12 @@ pub(crate) struct Invalidator {
     refreshes: Arc<Semaphore>,
     probe: Arc<Probe>,
     cache: Arc<KernelCache>,
+    pub(super) cache_user: CacheUser,
     runtime: Handle,
 }
+
+/// While a clone of this exists, a thread with the process's descriptors owns the cache as well.
+pub(super) type CacheUser = std::sync::mpsc::Sender<std::convert::Infallible>;
 
 impl Invalidator {
     pub(crate) fn new(
@@ -271,14 +275,27 @@ impl Invalidator {
         let urgent = (0..LANES).map(|n| lane(&format!("pulsar-purge-{n}"), Some(n))).collect::<io::Result<_>>()?;
         let casual = lane("pulsar-refresh", None)?;
         // The cache owns the descriptor of the ledger, which no lane can close. So its last owner must use the process's table.
-        let kept = cache.clone();
+        let (kept, (cache_user, users_gone)) = (cache.clone(), std::sync::mpsc::channel());
         std::thread::Builder::new().name("pulsar-lanes".to_owned()).spawn(move || {
             lanes.into_iter().for_each(|lane| _ = lane.join());
+            let _ = users_gone.recv();
             drop(kept);
         })?;
         let refreshes = Arc::new(Semaphore::new(QUEUE_MAX));
         let (recognises, greeted) = (AtomicBool::new(false), OnceCell::new());
-        Ok(Invalidator { device, urgent, threads, recognises, greeted, casual, refreshes, probe, cache: cache.clone(), runtime })
+        Ok(Invalidator {
+            device,
+            urgent,
+            threads,
+            recognises,
+            greeted,
+            casual,
+            refreshes,
+            probe,
+            cache: cache.clone(),
+            cache_user,
+            runtime,
+        })
     }
 
     /// Records the mount's device once the daemon serves the mount.
@@ -608,6 +625,7 @@ impl Lane {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kernel::notifier::Notifier;
     use crate::mount::{MountOptions, mount_plain};
     use crate::outlive::ledger::Ledger;
 
@@ -624,7 +642,17 @@ mod tests {
         let before = ledgers();
         let cache = Arc::new(KernelCache::new(Arc::new(Ledger::create().unwrap())));
         let invalidator = Invalidator::new(fuse, &cache, &Arc::default(), None, INodeNo(1), Handle::current()).unwrap();
-        drop((cache, invalidator));
+        let (notifier, (end, ended)) = (Notifier::new(&invalidator, Arc::default()), std::sync::mpsc::channel::<()>());
+        let (begin, begun) = oneshot::channel();
+        tokio::select! {
+            biased;
+            _ = notifier.run(move |_| drop((begin.send(()), ended.recv(), cache))) => unreachable!("the job waits"),
+            _ = begun => {}
+        }
+        drop((invalidator, notifier));
+        // The lanes end meanwhile, so that only the job still uses the cache.
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        drop(end);
         let began = tokio::time::Instant::now();
         while ledgers() > before {
             assert!(began.elapsed() < Duration::from_secs(10), "the ledger stays open");

@@ -3,7 +3,7 @@
 //! The holder of that lock may wait for any other thread of the daemon. So each job gets a thread of its own, with its own
 //! descriptors (`own_fds`).
 
-use super::invalidate::Device;
+use super::invalidate::{CacheUser, Device, Invalidator};
 use super::own_fds::use_own_fds;
 use crate::requests::door::Door;
 use parking_lot::Mutex;
@@ -28,17 +28,19 @@ struct Job {
 #[derive(Debug)]
 pub(crate) struct Notifier {
     device: Arc<Device>,
+    cache_user: CacheUser,
     door: Arc<Door>,
     idle: Arc<Idle>,
     room: Arc<Semaphore>,
 }
 
 impl Notifier {
-    pub(crate) fn new(device: Arc<Device>, door: Arc<Door>) -> Notifier {
-        Notifier { device, door, idle: Arc::default(), room: Arc::new(Semaphore::new(THREADS_MAX)) }
+    pub(crate) fn new(invalidator: &Invalidator, door: Arc<Door>) -> Notifier {
+        let (device, cache_user) = (invalidator.device(), invalidator.cache_user.clone());
+        Notifier { device, cache_user, door, idle: Arc::default(), room: Arc::new(Semaphore::new(THREADS_MAX)) }
     }
 
-    /// Runs a job. It continues if the caller stops waiting, and must own no descriptor.
+    /// Runs a job. It continues if the caller stops waiting, and must own no descriptor, except through the mount's cache.
     ///
     /// # Errors
     /// If no thread can start.
@@ -57,10 +59,12 @@ impl Notifier {
     async fn start(&self) -> io::Result<mpsc::Sender<Job>> {
         let ((thread, jobs), (ready, started)) = (mpsc::channel(), oneshot::channel());
         let (fd, door, idle) = (self.device.number(), self.door.clone(), Arc::downgrade(&self.idle));
+        let cache_user = self.cache_user.clone();
         std::thread::Builder::new().name("pulsar-names".to_owned()).spawn(move || match use_own_fds(fd) {
             Ok(own) => {
                 let _ = ready.send(Ok(()));
                 serve(&Device::new(own), &jobs, &door, &idle);
+                drop(cache_user);
             }
             Err(error) => _ = ready.send(Err(error)),
         })?;

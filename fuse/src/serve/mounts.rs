@@ -57,7 +57,7 @@ impl Mounts {
         self.fences.lock().push(Arc::downgrade(&fence));
         let mount = Arc::new(Mount {
             id: MountId(self.made.fetch_add(1, Ordering::Relaxed)),
-            notifier: Notifier::new(invalidator.device(), door.clone()),
+            notifier: Notifier::new(&invalidator, door.clone()),
             background: Default::default(),
             trials: Default::default(),
             linger: Default::default(),
