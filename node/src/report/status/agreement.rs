@@ -1,4 +1,4 @@
-//! Problems that show only when the nodes compare their findings: broken and lossy paths, and configurations that differ.
+//! Problems that show only when the nodes compare their findings: broken and lossy paths, differing configurations, two leaders.
 
 use super::{Facts, Level, Problem, Status, list, node_name};
 use cluster::gauge::PacketLoss;
@@ -47,6 +47,19 @@ pub(super) fn describe(status: &mut Status, view: &View, facts: &Facts) {
         action: "let the firewalls between these nodes pass TCP to that port".into(),
     }));
     status.problems.extend(config_differs(config, &facts.findings));
+    if let Some((own, rival)) = facts.findings.iter().find_map(|(node, found)| Some((*node, found.rival?))) {
+        let down = format!("node {} is down", place(config, rival));
+        status.problems.retain(|problem| problem.what != down);
+        status.problems.insert(0, cluster_split(&node_name(config, own), &node_name(config, rival)));
+    }
+}
+
+fn cluster_split(own: &str, rival: &str) -> Problem {
+    let what = format!("'pulsar recover' has split the cluster: node {rival} leads another side than that of {own}");
+    let action = format!(
+        "compare 'pulsar status' on {own} and {rival}, and keep the side with more nodes; copy the new files off the other side, and run 'pulsar stop' there; then run 'pulsar node remove' for its nodes on the side that stays, and let them join again"
+    );
+    Problem { code: "cluster_split".into(), level: Level::Bad, what, action }
 }
 
 fn place(config: &Config, node: NodeId) -> String {
@@ -222,6 +235,16 @@ mod tests {
         let findings = [losing(&[(2, 1, 40), (3, 1, 40)])];
         assert!(problem(&outside, findings.clone(), "path_lossy").unwrap().what.starts_with("the link of node n1"));
         assert!(problem(&outside, findings, "cut_off").unwrap().what.contains("lose packets"));
+    }
+
+    #[test]
+    fn status_names_both_leaders() {
+        let mut config = three();
+        config.nodes.get_mut(&NodeId(3)).unwrap().up = false;
+        let findings = [Findings::default(), Findings { rival: Some(NodeId(3)), ..Findings::default() }];
+        let found = problem(&view(config.clone()), findings.clone(), "cluster_split").unwrap();
+        assert!(found.what.ends_with("node n3 leads another side than that of n2"), "{found:?}");
+        assert_eq!(problem(&view(config), findings, "node_down"), None);
     }
 
     #[test]
