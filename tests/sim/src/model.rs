@@ -21,6 +21,7 @@ macro_rules! compare_by_text {
 mod leases;
 mod mirror;
 mod seats;
+mod space;
 mod tokens;
 
 use std::fmt;

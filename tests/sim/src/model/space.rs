@@ -18,7 +18,7 @@ const TOKEN: Cause = Cause::Token(ObjectId::Region(1, 0));
 
 /// A mistake that the checker must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bug {
+enum Bug {
     /// A region that still loads counts as one without free blocks.
     LateIsNothing,
     /// The search does not learn that the mirrors have changed.
@@ -31,11 +31,11 @@ pub enum Bug {
 
 /// The bounds of a check.
 #[derive(Clone, Copy, Debug)]
-pub struct SpaceModel {
+struct SpaceModel {
     /// Number of events that disturb the search.
-    pub disturbances: u8,
+    disturbances: u8,
     /// The planted mistake.
-    pub bug: Option<Bug>,
+    bug: Option<Bug>,
 }
 
 /// The place of the free block.
@@ -68,7 +68,7 @@ enum Pool {
 
 /// The search, and the world around it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct State {
+struct State {
     goal: Goal,
     search: Search,
     /// The step that runs. The search ends with a step that gives up.
@@ -82,6 +82,8 @@ pub struct State {
     is_withholding: bool,
     is_hung: bool,
     is_cut_off: bool,
+    /// The recalls rest.
+    is_resting: bool,
     /// Number of steps since the world has changed.
     steps: u8,
     disturbances: u8,
@@ -89,8 +91,7 @@ pub struct State {
 
 /// An event that the checker can choose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[allow(missing_docs)]
-pub enum Action {
+enum Action {
     /// The search chooses a step, or ends the one that runs.
     Search,
     /// The allocator enters the newest revision.
@@ -146,7 +147,7 @@ impl State {
             room_soon,
             is_early: room < room_soon,
             has_leaving: self.block == Block::Leaving,
-            may_recall: bug != Some(Bug::NoRecall),
+            may_recall: !self.is_resting && bug != Some(Bug::NoRecall),
             has_other_use: self.block == Block::OtherUse && !self.is_withholding,
             has_away: self.block == Block::Away,
             has_suspects: self.block == Block::Suspect,
@@ -259,13 +260,17 @@ impl Model for SpaceModel {
             is_withholding: false,
             is_hung: false,
             is_cut_off: false,
+            is_resting: false,
             steps: 0,
             disturbances: self.disturbances,
         };
         let states = blocks.into_iter().flat_map(|block| pools.map(|pool| (block, pool)));
         // A repair differs from other operations only beside suspect mirrors.
         let repairs = pools.map(|pool| state(Goal::Repair, Suspect, pool));
-        states.flat_map(|(block, pool)| [Goal::Blocks, Goal::Wish].map(|goal| state(goal, block, pool))).chain(repairs).collect()
+        let states = states.flat_map(|(block, pool)| [Goal::Blocks, Goal::Wish].map(|goal| state(goal, block, pool)));
+        // A search without a recall may miss a removed file.
+        let resting = |state: &State| (state.block != Removed).then(|| State { is_resting: true, ..state.clone() });
+        states.chain(repairs).flat_map(|state| resting(&state).into_iter().chain([state])).collect()
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
@@ -300,18 +305,28 @@ impl Model for SpaceModel {
                 s.step != Some(Next::Full) || s.goal == Goal::Wish || (s.block, s.pool) == (Block::Nowhere, Pool::Empty)
             }),
             Property::always(ENDS, |_, s: &State| s.steps < STEPS_MAX || s.obstacle().is_some()),
-            Property::always(TRUE_CAUSE, |_, s: &State| s.steps < STEPS_MAX || s.obstacle().is_none_or(|it| it == s.search.cause())),
-            Property::always(NO_VAIN_GROWTH, |_, s: &State| !(matches!(s.step, Some(Next::Grow | Next::AwaitPool)) && s.is_late())),
+            Property::always(TRUE_CAUSE, |_, s: &State| {
+                s.steps < STEPS_MAX || s.obstacle().is_none_or(|it| it == s.search.cause())
+            }),
+            Property::always(NO_VAIN_GROWTH, |_, s: &State| {
+                !(matches!(s.step, Some(Next::Grow | Next::AwaitPool)) && s.is_late())
+            }),
             Property::always("only absent and suspect mirrors are out of reach", |_, s: &State| {
                 s.step != Some(Next::OutOfReach) || s.block == Block::Away || (s.block, s.goal) == (Block::Suspect, Goal::Blocks)
             }),
-            Property::always("only a repair enters suspect mirrors", |_, s: &State| !s.search.is_in_suspects() || s.goal == Goal::Repair),
+            Property::always("only a repair enters suspect mirrors", |_, s: &State| {
+                !s.search.is_in_suspects() || s.goal == Goal::Repair
+            }),
             Property::always("a wish steals nothing", |_, s: &State| s.goal != Goal::Wish || s.step != Some(Next::Steal)),
             Property::sometimes("the file system is full", |_, s: &State| s.step == Some(Next::Full) && s.goal == Goal::Blocks),
             Property::sometimes("a repair gets a suspect block", |_, s: &State| s.has_block && s.search.is_in_suspects()),
             Property::sometimes("a mirror holds up a search", |_, s: &State| s.steps == STEPS_MAX && s.search.cause() == MIRROR),
-            Property::sometimes("a node holds up a search", |_, s: &State| s.steps == STEPS_MAX && s.search.cause() == Cause::Notice),
-            Property::sometimes("the pool holds up a search", |_, s: &State| s.steps == STEPS_MAX && s.search.cause() == Cause::Pool),
+            Property::sometimes("a node holds up a search", |_, s: &State| {
+                s.steps == STEPS_MAX && s.search.cause() == Cause::Notice
+            }),
+            Property::sometimes("the pool holds up a search", |_, s: &State| {
+                s.steps == STEPS_MAX && s.search.cause() == Cause::Pool
+            }),
         ]
     }
 }
