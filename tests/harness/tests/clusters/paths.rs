@@ -49,7 +49,8 @@ fn a_leader_with_a_bad_cable_leaves() {
     let mut nodes = [1, 2, 3];
     nodes.sort_by_key(|node| before["leader"] != format!("n{node}"));
     let [sick, a, b] = nodes;
-    let nft = |rules: &str| cluster.dev(&["exec", &sick.to_string(), "--", "nft", rules]);
+    let exec = format!("'{}' dev --dir . exec {sick}", cluster.program().display());
+    let nft = |rules: &str| sh(cluster.dir(), &format!("{exec} -- nft '{rules}'"));
     nft("add table inet cable; add chain inet cable in { type filter hook input priority 0; }");
     nft("add rule inet cable in iifname eth0 numgen random mod 100 < 40 drop");
     cluster.wait_status(a, "the sick node is out", LIMIT, |status| status["nodes"][sick - 1]["up"] == false);
