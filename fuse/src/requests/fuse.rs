@@ -600,8 +600,9 @@ impl fuser::Filesystem for Fuse {
 
     fn fsync(&self, request: &Request, ino: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty) {
         operation!(self, request, FSYNC, |cx, start, thread| {
-            let Ok(node) = cx.file(ino, handle) else { return reply.error(Errno::EIO) };
-            empty(cx.sync(node, Some(handle), data_only).await, reply);
+            // The error of a spoiled handle is a report too. Otherwise the next program's first `fsync` would fail.
+            let synced = cx.sync(cx.ino(ino), Some(handle), data_only).await;
+            empty(if cx.fence.is_spoiled(ino.0, handle) { Err(FsError::Refused) } else { synced }, reply);
         });
     }
 
