@@ -85,7 +85,7 @@ impl Found {
         }
         programs.values().flatten().filter_map(|program| program.unit.as_ref()).for_each(|unit| self.sightings.add(unit, begun));
         for programs in programs.values_mut() {
-            programs.sort_by_key(|program| (program.pid, program.reason));
+            programs.sort_by_key(|program| (program.pid, !program.was_refused, program.reason));
             programs.dedup_by_key(|program| program.pid);
             programs.truncate(LISTED_MAX);
         }
@@ -104,6 +104,7 @@ fn describe(program: fuse::BarredProgram) -> BarredProgram {
             fuse::BarReason::SpoiledFile => BarReason::SpoiledFile,
             fuse::BarReason::LostLock => BarReason::LostLock,
         },
+        was_refused: program.was_refused,
     }
 }
 

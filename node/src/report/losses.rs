@@ -108,6 +108,9 @@ pub struct BarredProgram {
     /// Why the mount refuses its calls.
     #[serde(default)]
     pub reason: BarReason,
+    /// Whether the mount has already refused a call of its program.
+    #[serde(default)]
+    pub was_refused: bool,
 }
 
 /// The mounts of a node, which bar programs after a loss.

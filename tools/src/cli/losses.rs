@@ -65,7 +65,7 @@ pub(super) fn describe(loss: &Loss) -> String {
     lines.extend(
         (loss.cause == Cause::Accepted).then(|| "  files that have only returned to older contents are not listed".into()),
     );
-    for BarredProgram { pid, session, command, unit, reason } in &loss.barred {
+    for BarredProgram { pid, session, command, unit, reason, .. } in &loss.barred {
         let unit = unit.as_ref().map_or_else(String::new, |unit| format!(" in {unit}"));
         lines.push(format!("  barred: process {pid} ({command}) of session {session}{unit}: {reason}"));
     }

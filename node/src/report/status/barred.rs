@@ -30,12 +30,13 @@ pub struct BarStatus {
 }
 
 impl BarStatus {
-    /// Groups the barred processes of a node's file systems.
+    /// Groups the barred processes of a node's file systems. Leaves out those that have met no refusal: a program that only
+    /// appends to a log with a loss never meets one.
     pub(crate) fn sum_up<'a>(node: &str, barred: impl Iterator<Item = (&'a str, Vec<BarredProgram>)>) -> Vec<BarStatus> {
         let mut groups = BTreeMap::new();
         for (fs, mut programs) in barred {
             programs.sort();
-            for BarredProgram { pid, session, command, unit, reason } in programs {
+            for BarredProgram { pid, session, command, unit, reason, .. } in programs.into_iter().filter(|p| p.was_refused) {
                 let session = (!unit.as_ref().is_some_and(|unit| unit.ends_with(".service"))).then_some(session);
                 let key = (session, unit.clone(), fs);
                 let first = || BarStatus { node: node.into(), fs: fs.into(), unit, command, pid, processes: 0, reason };
@@ -77,7 +78,7 @@ mod tests {
     use crate::testing::{facts, three, view};
 
     fn process(pid: u32, command: &str, unit: Option<&str>, reason: BarReason) -> BarredProgram {
-        BarredProgram { pid, session: pid, command: command.into(), unit: unit.map(String::from), reason }
+        BarredProgram { pid, session: pid, command: command.into(), unit: unit.map(String::from), reason, was_refused: true }
     }
 
     fn status_with(programs: Vec<BarredProgram>) -> Status {
@@ -90,6 +91,7 @@ mod tests {
             process(8, "worker", Some("db.service"), BarReason::SpoiledFile),
             process(7, "db", Some("db.service"), BarReason::UndoneChange),
             process(9, "sh", None, BarReason::LostLock),
+            BarredProgram { was_refused: false, ..process(10, "logger", None, BarReason::SpoiledFile) },
         ]);
         assert_eq!(status.writes_accepted.text, "not from 2 barred program(s): db (db.service) on n2, sh (process 9) on n2");
         assert_eq!(
