@@ -46,16 +46,16 @@ impl MountBars {
         self.servers.lock().iter().filter_map(|(fs, server)| Some((fs.clone(), server.upgrade()?))).collect()
     }
 
-    /// A mount has reported a loss. Returns at once.
+    /// A mount has reported a loss, or has inherited the losses of the previous daemon. Returns at once.
     pub(super) fn lost(&self) {
-        self.found.lock().sightings.losses += 1;
+        self.found.lock().sightings.lost_at = units::now();
         self.has_lost.notify_one();
     }
 
     /// The units that had barred processes since the last call.
     pub(crate) fn take_sightings(&self) -> Sightings {
         let sightings = &mut self.found.lock().sightings;
-        Sightings { losses: sightings.losses, units: std::mem::take(&mut sightings.units) }
+        Sightings { lost_at: sightings.lost_at, units: std::mem::take(&mut sightings.units) }
     }
 
     /// Keeps the result current. Never returns.
@@ -69,10 +69,14 @@ impl MountBars {
     pub(super) async fn search(self: Arc<Self>) {
         let _ = tokio::task::spawn_blocking(move || {
             let (begun, mut programs) = (units::now(), BTreeMap::<_, Vec<_>>::new());
+            let mut groups = Vec::new();
             for (fs, server) in self.servers() {
+                groups.extend(server.take_refused_groups());
                 programs.entry(fs).or_default().extend(server.barred().into_iter().map(describe));
             }
-            self.found.lock().replace(begun, programs);
+            let mut found = self.found.lock();
+            groups.iter().filter_map(|group| units::unit_of(group)).for_each(|unit| found.sightings.add(unit));
+            found.replace(begun, programs);
         })
         .await;
     }
@@ -83,7 +87,7 @@ impl Found {
         if begun < self.as_of {
             return;
         }
-        programs.values().flatten().filter_map(|program| program.unit.as_ref()).for_each(|unit| self.sightings.add(unit, begun));
+        programs.values().flatten().filter_map(|program| program.unit.as_ref()).for_each(|unit| self.sightings.add(unit));
         for programs in programs.values_mut() {
             programs.sort_by_key(|program| (program.pid, !program.was_refused, program.reason));
             programs.dedup_by_key(|program| program.pid);

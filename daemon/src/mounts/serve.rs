@@ -119,7 +119,8 @@ impl Mounts {
             return Err(failure);
         }
         if continues {
-            // A program that exits at its first error must have been seen by then, or its unit would stay down.
+            self.bars.lost();
+            // The mount does not know the units of inherited handles. So the search must see a program before its first error.
             let _ = tokio::time::timeout(SEARCH_TIME_MAX, self.bars.clone().search()).await;
         }
         let (mut holds, mut delay) = (self.holds().await, Some(delay));

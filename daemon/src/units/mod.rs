@@ -26,16 +26,16 @@ const UNITS_MAX: usize = 4096;
 /// The units that had barred processes.
 #[derive(Debug, Default)]
 pub(crate) struct Sightings {
-    /// The number of losses that this daemon's mounts have reported.
-    pub losses: u64,
-    /// Each unit with the last time at which it had such a process, or an earlier one.
+    /// The time of the newest loss.
+    pub lost_at: Duration,
+    /// Each unit with the time of the newest loss before its sighting. A run that has begun later has seen no lost data.
     pub units: BTreeMap<String, Duration>,
 }
 
 impl Sightings {
-    pub(crate) fn add(&mut self, unit: &str, at: Duration) {
+    pub(crate) fn add(&mut self, unit: &str) {
         if self.units.len() < UNITS_MAX {
-            self.units.insert(unit.to_owned(), at);
+            self.units.insert(unit.to_owned(), self.lost_at);
         }
     }
 }
@@ -98,7 +98,7 @@ pub(crate) async fn restart_barred(settings: Settings, bars: Arc<MountBars>, eve
     let mut noted: BTreeMap<String, Duration> =
         std::fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
     let mut restarts = Restarts::new(settings.restart_units);
-    restarts.add(Sightings { losses: 0, units: noted.clone() });
+    restarts.add(Sightings { lost_at: Duration::ZERO, units: noted.clone() });
     loop {
         restarts.add(bars.take_sightings());
         if restarts.is_busy() || !noted.is_empty() {

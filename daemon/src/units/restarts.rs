@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
-/// A kill can drop mapped pages, which is a loss too. So the count of losses alone would not end a loop.
+/// A kill can drop mapped pages, which is a loss too. So one restart for each loss could still be a loop.
 const RESTARTS_MAX: usize = 5;
 const WINDOW: Duration = Duration::from_secs(600);
 /// How long a unit waits for the end of other units.
@@ -47,9 +47,9 @@ type News = Vec<(bool, String)>;
 
 pub(super) struct Restarts {
     patterns: Vec<UnitPattern>,
-    /// See [`Sightings::losses`].
-    losses: u64,
-    /// Each unit with its stage, and the time at which that began.
+    /// See [`Sightings::lost_at`].
+    lost_at: Duration,
+    /// Each unit with its stage, and the time at which that began. The first stage begins with the loss.
     stages: BTreeMap<String, (Stage, Duration)>,
     /// The units that are decided until the next loss.
     decided: BTreeSet<String>,
@@ -64,11 +64,18 @@ fn has_started_after(unit: &Properties, time: Duration) -> bool {
 
 impl Restarts {
     pub(super) fn new(patterns: Vec<UnitPattern>) -> Restarts {
-        Restarts { patterns, losses: 0, stages: BTreeMap::new(), decided: BTreeSet::new(), recent: Vec::new(), news: Vec::new() }
+        Restarts {
+            patterns,
+            lost_at: Duration::ZERO,
+            stages: BTreeMap::new(),
+            decided: BTreeSet::new(),
+            recent: Vec::new(),
+            news: Vec::new(),
+        }
     }
 
-    pub(super) fn add(&mut self, Sightings { losses, units }: Sightings) {
-        if std::mem::replace(&mut self.losses, losses) != losses {
+    pub(super) fn add(&mut self, Sightings { lost_at, units }: Sightings) {
+        if std::mem::replace(&mut self.lost_at, lost_at) != lost_at {
             self.decided.clear();
         }
         for (name, at) in units {
@@ -140,9 +147,16 @@ impl Restarts {
     }
 
     /// Decides whether a unit restarts. Returns the control group to kill.
-    fn decide(&mut self, systemd: &dyn Systemd, name: &str, unit: &Properties, seen: Duration, now: Duration) -> Option<String> {
+    fn decide(
+        &mut self,
+        systemd: &dyn Systemd,
+        name: &str,
+        unit: &Properties,
+        lost_at: Duration,
+        now: Duration,
+    ) -> Option<String> {
         let state = unit.get("ActiveState");
-        if has_started_after(unit, seen) && matches!(state, "active" | "activating" | "reloading") {
+        if has_started_after(unit, lost_at) && matches!(state, "active" | "activating" | "reloading") {
             // systemd or an administrator was quicker.
             self.stages.remove(name);
             return None;

@@ -38,7 +38,7 @@ impl Program {
         (!is_login).then_some(Program(hash | Program::GROUP))
     }
 
-    fn is_group(self) -> bool {
+    pub(crate) fn is_group(self) -> bool {
         self.0 & Program::GROUP != 0
     }
 

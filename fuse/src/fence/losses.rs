@@ -18,6 +18,7 @@
 //! Excludes: the clock and `/proc`. The caller passes in what they say.
 
 use super::BarReason;
+use super::groups::RefusedGroups;
 use crate::caller::{Actor, Program, SessionId, Ticks};
 use crate::outlive::ledger::{Fact, Ledger, Mirrored, Report, Seen};
 use crate::requests::handles;
@@ -59,6 +60,7 @@ pub(crate) struct Losses {
     processes: Mirrored<u32, (Ticks, Ino)>,
     /// The programs whose lost locks or spoiled files have refused a call.
     refused: BTreeSet<(BarReason, Program)>,
+    pub(crate) groups: RefusedGroups,
     /// The inodes whose loss no `fsync` has reported.
     pub(crate) reports: Mirrored<Ino, Report>,
     /// The handles whose `fsync` must report a loss.
@@ -79,6 +81,7 @@ impl Losses {
             errors: BTreeMap::new(),
             processes: Mirrored::new(ledger, |process, (at, ino)| Fact::Untold { process, at, ino }),
             refused: BTreeSet::new(),
+            groups: RefusedGroups::default(),
             reports: Mirrored::new(ledger, |ino, report| Fact::Unreported { ino: ino.0, report }),
             owed: Mirrored::new(ledger, |handle, ()| Fact::Owes { handle }),
             are_acknowledged: false,
@@ -230,6 +233,7 @@ impl Losses {
 
     pub(super) fn acknowledge(&mut self) {
         self.are_acknowledged = true;
+        self.groups.take();
         self.witnesses.retain(|_, _| false);
         self.locks.retain(|_, _| false);
         self.sessions.retain(|_, _| false);
@@ -253,6 +257,7 @@ impl Losses {
         if let Some(&(_, program)) = self.open.get(&handle).filter(|_| is_spoiled) {
             let reason = if self.locks.contains_key(&(program, handle)) { BarReason::LostLock } else { BarReason::SpoiledFile };
             self.refused.insert((reason, program));
+            self.groups.refuse_program(program);
         }
         is_spoiled
     }
@@ -271,6 +276,9 @@ impl Losses {
         if programs.iter().filter(|program| self.refused.insert((BarReason::SpoiledFile, **program))).count() > 0 {
             let (process, control_group) = (actor.process, actor.control_group.as_deref());
             tracing::warn!(process, control_group, %ino, "a process cannot read a file that has lost data; see 'pulsar losses'");
+        }
+        if !programs.is_empty() {
+            self.groups.refuse_actor(actor);
         }
         !programs.is_empty()
     }
@@ -295,7 +303,11 @@ impl Losses {
         if let Some(session) = session {
             self.errors.entry(session).or_insert_with(|| (now(), BTreeSet::new())).1.insert(actor.process);
         }
-        self.processes.remove(&actor.process).is_some() || lock.is_some() || session.is_some()
+        let is_refused = self.processes.remove(&actor.process).is_some() || lock.is_some() || session.is_some();
+        if is_refused {
+            self.groups.refuse_actor(actor);
+        }
+        is_refused
     }
 
     /// Whether the pages of a file must go, which these actors have mapped. That counts as a refusal. It spoils the file for all

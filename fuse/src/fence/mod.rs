@@ -17,6 +17,7 @@
 //! Excludes: how `fsync`, `close` and `rename` give their reports (`lost_files`).
 
 mod call;
+mod groups;
 mod losses;
 mod mappers;
 mod pending;
@@ -162,7 +163,9 @@ impl Fence {
     }
 
     pub(super) fn opened(&self, ino: Ino, handle: FileHandle, actor: &Actor) {
-        self.losses().opened(ino, handle.0, actor.program);
+        let mut losses = self.losses();
+        losses.opened(ino, handle.0, actor.program);
+        losses.groups.meet(actor);
     }
 
     pub(super) fn released(&self, node: u64, handle: FileHandle) {

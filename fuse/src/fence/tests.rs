@@ -381,3 +381,18 @@ async fn stores_after_the_return_outlive_a_kill() {
     (0..=WARY_ROUNDS).for_each(|_| fence.calm_down());
     assert!(fence.ledger.facts().is_empty() && passes(&fence, Source::Mappings).await);
 }
+
+#[test]
+fn refused_services_are_known_after_their_end() {
+    let (fence, path) = (fence(), "/system.slice/db.service");
+    let (session, program) = (Some(SessionId(u32::MAX)), Program(u64::MAX));
+    let actor = Actor { process: u32::MAX, session, program, control_group: Some(path.into()) };
+    let refused = || Vec::from_iter(fence.losses().groups.take());
+    let handle = fence.handles.open(FILE.0, true, O_RDWR);
+    fence.opened(FILE, handle, &actor);
+    fence.undo(&[Fact::Unsaved { ino: FILE.0 }, Fact::Author { ino: FILE.0, session: u32::MAX, at: 0 }], Ticks::now());
+    assert!(refused().is_empty());
+    assert!(fence.is_spoiled(FILE.0, handle) && refused() == [path]);
+    assert!(fence.losses().refuses_open(&actor, FILE, GENERATION) && refused() == [path]);
+    assert!(fence.losses().refuses_change(&actor, Ticks::now) && refused() == [path]);
+}

@@ -56,6 +56,11 @@ impl Server {
         }
     }
 
+    /// The control groups whose calls a mount has refused since the last call, even if their processes have ended.
+    pub fn take_refused_groups(&self) -> Vec<String> {
+        self.mounts.fences().iter().flat_map(|fence| fence.losses().groups.take()).collect()
+    }
+
     /// The processes whose calls a mount would refuse because of a loss. Reads all of `/proc` if there are any.
     pub fn barred(&self) -> Vec<BarredProgram> {
         let mut all: Vec<BarredProgram> = self.mounts.fences().iter().flat_map(|fence| fence.barred()).collect();

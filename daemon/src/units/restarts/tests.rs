@@ -51,14 +51,15 @@ impl Scene {
     }
 }
 
-fn seen(losses: u64, seconds: u64, units: &[&str]) -> Sightings {
-    Sightings { losses, units: units.iter().map(|unit| (unit.to_string(), Duration::from_secs(seconds))).collect() }
+fn seen(lost_at_s: u64, units: &[&str]) -> Sightings {
+    let lost_at = Duration::from_secs(lost_at_s);
+    Sightings { lost_at, units: units.iter().map(|unit| (unit.to_string(), lost_at)).collect() }
 }
 
 #[test]
 fn starts_wait_for_all_old_processes() {
     let (scene, mut restarts) = Scene::new();
-    restarts.add(seen(1, 1, &[DB, WEB]));
+    restarts.add(seen(1, &[DB, WEB]));
     assert_eq!(scene.run(&mut restarts, 1), ["kill /db.service", "kill /web.service"]);
     scene.set(DB, "failed");
     assert!(scene.run(&mut restarts, 2).is_empty());
@@ -70,7 +71,7 @@ fn starts_wait_for_all_old_processes() {
 #[test]
 fn failed_units_return_but_stopped_ones_stay() {
     let (scene, mut restarts) = Scene::new();
-    restarts.add(seen(1, 1, &[DB, WEB]));
+    restarts.add(seen(1, &[DB, WEB]));
     scene.set(DB, "failed\nControlGroup=");
     scene.set(WEB, "deactivating\nJob=7");
     assert_eq!(scene.run(&mut restarts, 1), ["start db.service"]);
@@ -81,7 +82,7 @@ fn failed_units_return_but_stopped_ones_stay() {
 #[test]
 fn a_new_run_is_not_killed() {
     let (scene, mut restarts) = Scene::new();
-    restarts.add(seen(1, 1, &[DB]));
+    restarts.add(seen(1, &[DB]));
     scene.set(DB, "active\nInactiveExitTimestampMonotonic=1000001");
     assert!(scene.run(&mut restarts, 2).is_empty() && !restarts.is_busy());
 }
@@ -89,24 +90,24 @@ fn a_new_run_is_not_killed() {
 #[test]
 fn restarts_never_loop() {
     let (scene, mut restarts) = Scene::new();
-    let mut count = |losses, seconds| {
+    let mut count = |lost_at_s, seconds| {
         scene.set(DB, "failed\nControlGroup=");
-        restarts.add(seen(losses, seconds, &[DB]));
+        restarts.add(seen(lost_at_s, &[DB]));
         scene.run(&mut restarts, seconds).len()
     };
-    assert_eq!([1, 1, 1].map(|losses| count(losses, 1)), [1, 0, 0]);
-    assert_eq!([2, 3, 4, 5, 6, 7].map(|losses| count(losses, losses)), [1, 1, 1, 1, 0, 0]);
-    assert_eq!([count(7, 1000), count(8, 1000)], [0, 1]);
+    assert_eq!([1, 2, 3].map(|seconds| count(1, seconds)), [1, 0, 0]);
+    assert_eq!([4, 5, 6, 7, 8, 9].map(|seconds| count(seconds, seconds)), [1, 1, 1, 1, 0, 0]);
+    assert_eq!([count(9, 1000), count(1000, 1000)], [0, 1]);
 }
 
 #[test]
 fn the_next_daemon_starts_killed_units() {
     let (scene, mut restarts) = Scene::new();
-    restarts.add(seen(1, 1, &[DB]));
+    restarts.add(seen(1, &[DB]));
     scene.run(&mut restarts, 1);
     scene.set(DB, "failed\nControlGroup=");
     let (_, mut next) = Scene::new();
-    next.add(Sightings { losses: 0, units: restarts.unfinished() });
+    next.add(Sightings { lost_at: Duration::ZERO, units: restarts.unfinished() });
     assert_eq!(scene.run(&mut next, 5), ["start db.service"]);
     assert!(next.unfinished().is_empty());
 }
