@@ -8,7 +8,7 @@
 //! | a lock | all handles of the file, and each change by the lock's program | the handle is closed |
 //! | any finished call | each change by its session | `BAR_TIME` after the first refusal |
 //! | | each process of that session that lived at the loss | its first error |
-//! | any change of an inode | the next `fsync`, and that of each handle that could write | it has got the error |
+//! | any change of an inode | the next `fsync`, and that of each handle that could write | it has got the error, or the service that lost the contents has started afresh |
 //!
 //! Invariants:
 //! - Only an acknowledgement ends a refusal earlier. It leaves the handles spoiled, and the reports of `fsync` due.
@@ -61,6 +61,8 @@ pub(crate) struct Losses {
     /// The programs whose lost locks or spoiled files have refused a call.
     refused: BTreeSet<(BarReason, Program)>,
     pub(crate) groups: RefusedGroups,
+    /// The services whose witnesses of a file have all ended, while the file's report is due.
+    afresh: BTreeSet<(Ino, Program)>,
     /// The inodes whose loss no `fsync` has reported.
     pub(crate) reports: Mirrored<Ino, Report>,
     /// The handles whose `fsync` must report a loss.
@@ -82,6 +84,7 @@ impl Losses {
             processes: Mirrored::new(ledger, |process, (at, ino)| Fact::Untold { process, at, ino }),
             refused: BTreeSet::new(),
             groups: RefusedGroups::default(),
+            afresh: BTreeSet::new(),
             reports: Mirrored::new(ledger, |ino, report| Fact::Unreported { ino: ino.0, report }),
             owed: Mirrored::new(ledger, |handle, ()| Fact::Owes { handle }),
             are_acknowledged: false,
@@ -220,6 +223,7 @@ impl Losses {
     /// The `fsync` of each handle that can write these files must report a loss.
     pub(crate) fn owe(&mut self, files: &BTreeSet<Ino>) {
         self.are_acknowledged = false;
+        self.afresh.retain(|(ino, _)| !files.contains(ino));
         for (_, handle, _) in self.handles(|ino, handle| handles::is_direct(handle) && files.contains(&ino)) {
             self.owed.insert(handle, ());
         }
@@ -281,6 +285,12 @@ impl Losses {
             self.groups.refuse_actor(actor);
         }
         !programs.is_empty()
+    }
+
+    /// Whether an actor's service was a witness of a file, and no witness is left. The answer is `true` only once.
+    pub(crate) fn starts_afresh(&mut self, actor: &Actor, ino: Ino) -> bool {
+        let has_witness = self.witnesses.range((ino, Program(0))..=(ino, Program(u64::MAX))).next().is_some();
+        !has_witness && self.afresh.remove(&(ino, actor.program))
     }
 
     fn lost_lock(&self, actor: &Actor) -> Option<Program> {
@@ -365,6 +375,9 @@ impl Losses {
     pub(super) fn tidy(&mut self, since: &BTreeMap<Subject, Option<Ticks>>, seen: Ticks) {
         let lives =
             |subject, at: Ticks| at >= seen || since.get(&subject).is_none_or(|since| since.is_some_and(|since| since <= at));
+        let ended = self.witnesses.iter().filter(|((_, program), (at, _))| !lives(Subject::Program(*program), *at));
+        self.afresh.extend(ended.map(|(key, _)| *key).filter(|(_, program)| program.is_group()));
+        self.afresh.retain(|(ino, _)| self.reports.contains_key(ino));
         self.witnesses.retain(|(_, program), (at, _)| lives(Subject::Program(program), at));
         self.sessions.retain(|session, (at, _)| lives(Subject::Program(session.into()), at));
         self.processes.retain(|process, (at, _)| lives(Subject::Process(process), at));

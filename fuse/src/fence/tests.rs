@@ -1,6 +1,7 @@
 use super::losses::{BAR_TIME, Subject};
 use super::*;
 use crate::caller::{Census, SessionId};
+use crate::outlive::ledger::{Report, Seen};
 use crate::requests::handles::Handles;
 use fs::{Author, FsError};
 use nix::libc::{O_RDONLY, O_RDWR, O_WRONLY};
@@ -395,4 +396,21 @@ fn refused_services_are_known_after_their_end() {
     assert!(fence.is_spoiled(FILE.0, handle) && refused() == [path]);
     assert!(fence.losses().refuses_open(&actor, FILE, GENERATION) && refused() == [path]);
     assert!(fence.losses().refuses_change(&actor, Ticks::now) && refused() == [path]);
+}
+
+#[test]
+fn only_a_fresh_run_escapes_the_report() {
+    let fence = fence();
+    let actor = |program| Actor { program: Program(program), ..Actor::default() };
+    let [db, reader, stranger] = [u64::MAX, u64::MAX - 1, u64::MAX - 2].map(actor);
+    let seen = |actor: &Actor| Fact::Seen(Seen { ino: FILE, generation: GENERATION, program: actor.program, is_replaced: false });
+    fence.undo(&[seen(&db), seen(&reader)], Ticks(1));
+    let mut losses = fence.losses();
+    losses.reports.insert(FILE, Report::default());
+    let restarted = |actor: &Actor| [(Subject::Program(actor.program), Some(Ticks(2)))].into();
+    assert!(!losses.starts_afresh(&db, FILE));
+    losses.tidy(&restarted(&db), Ticks(3));
+    assert!(!losses.starts_afresh(&db, FILE), "another program has seen the lost data");
+    losses.tidy(&restarted(&reader), Ticks(3));
+    assert!(!losses.starts_afresh(&stranger, FILE) && losses.starts_afresh(&db, FILE));
 }

@@ -4,7 +4,7 @@
 //!
 //! | call | fails |
 //! |---|---|
-//! | `fsync` | once for each handle that could write at the time of the loss, and for the first caller in any case |
+//! | `fsync` | once for each handle that could write at the time of the loss, and for the first caller, unless its service has started afresh |
 //! | `close` | for such a handle until its `fsync` or an acknowledgement, and for the first writer in any case |
 //! | `rename` | once, because a program that saves by rename would publish the file without its changes |
 //!
@@ -15,6 +15,7 @@
 use super::context::Context;
 use super::handles;
 use super::peer::Peer;
+use crate::caller::Actor;
 use crate::outlive::ledger::Report;
 use fs::{FsError, Ino};
 use fuser::FileHandle;
@@ -80,12 +81,25 @@ impl Context {
         // The box keeps the futures of all other look-ups small.
         Box::pin(async {
             if self.fs.attributes(ino).await.is_ok_and(|now| now.generation == generation) && concerns_other() {
-                // The disk forgets a loss when it has reported it.
-                let _ = self.fs.disk().flush(&[FlushTarget::Object(ino.object())]).await;
-                self.settle_loss(ino);
+                self.forget_loss(ino).await;
             }
         })
         .await;
+    }
+
+    /// Ends the report of a file for the next run of the service that lost its contents. That run recovers as after a power
+    /// failure, and an error from its first `fsync` would stop it again.
+    pub(crate) async fn spare_fresh_run(&self, actor: &Actor, ino: Ino) {
+        if self.fence.losses().starts_afresh(actor, ino) {
+            // The box keeps the futures of all other opens small.
+            Box::pin(self.forget_loss(ino)).await;
+        }
+    }
+
+    async fn forget_loss(&self, ino: Ino) {
+        // The disk forgets a loss when it has reported it.
+        let _ = self.fs.disk().flush(&[FlushTarget::Object(ino.object())]).await;
+        self.settle_loss(ino);
     }
 
     /// Like `settle_loss`, for all inodes.

@@ -118,6 +118,7 @@ impl Context {
             self.fs.close(ino).await?;
             return Err(FsError::Refused);
         }
+        self.spare_fresh_run(actor, ino).await;
         Ok(opened)
     }
 
