@@ -230,35 +230,31 @@ async fn uncommitted_operations_restart_after_disconnection() {
     let denied = fs.write_with(file, At::Offset(0), Payload::new(0, b"late"), Terms { allowed: &once, ..Terms::NONE }).await;
     assert_eq!(denied, Err(FsError::Disk(sld::DiskError::Lost)));
     assert_eq!(fs.read(file, 0, 100).await.unwrap().contiguous().to_vec(), b"bytesmo");
-    let second = || {
-        if asked.fetch_add(1, Ordering::Relaxed) == 3 {
-            f.disk.refuse_commits(1);
-        }
-        true
-    };
-    let long = vec![9; 3 << 20];
-    assert_eq!(
-        fs.write_with(file, At::Offset(0), Payload::new(0, &long), Terms { allowed: &second, ..Terms::NONE }).await,
-        Err(FsError::Disk(sld::DiskError::Lost))
-    );
-    let lost = FsError::Disk(sld::DiskError::Lost);
+    let (long, permit) = (vec![9; 3 << 20], |_: &Attributes, set| Ok(set));
     let source = fs.make(&ROOT, root, b"source", NewNode::File, 0o644).await.unwrap().ino;
     fs.write(source, At::Offset(0), Payload::new(0, &long), false).await.unwrap();
-    let asked = AtomicU64::new(0);
-    let second = || {
-        if asked.fetch_add(1, Ordering::Relaxed) == 1 {
-            f.disk.refuse_commits(1);
-        }
-        true
-    };
-    let terms = Terms { allowed: &second, ..Terms::NONE };
-    assert_eq!(fs.allocate_with(file, Allocate::Zero, 0, 3 << 20, false, terms).await, Err(lost.clone()));
-    asked.store(0, Ordering::Relaxed);
-    assert_eq!(fs.copy_range_with((source, 0), (file, 0), 3 << 20, terms).await, Err(lost.clone()));
-    asked.store(0, Ordering::Relaxed);
-    let emptied = SetAttributes { size: Some(0), mtime: Some(SetTime::Now), ..SetAttributes::default() };
-    let permit = |_: &Attributes, set| Ok(set);
-    assert_eq!(fs.set_attributes_with(file, emptied, terms, &permit).await, Err(lost));
+    for has_lost in [false, true] {
+        let second = || {
+            if asked.fetch_add(1, Ordering::Relaxed) == 1 {
+                f.disk.refuse_commits(1);
+                has_lost.then(|| f.disk.lose(sld::FlushTarget::Object(file.object())));
+            }
+            true
+        };
+        let terms = || {
+            asked.store(0, Ordering::Relaxed);
+            Terms { allowed: &second, ..Terms::NONE }
+        };
+        let emptied = SetAttributes { size: Some(0), mtime: Some(SetTime::Now), ..SetAttributes::default() };
+        let results = [
+            fs.write_with(file, At::Offset(0), Payload::new(0, &long), terms()).await.map(|(_, len)| assert_eq!(len, 3 << 20)),
+            fs.allocate_with(file, Allocate::Zero, 0, 3 << 20, false, terms()).await,
+            fs.copy_range_with((source, 0), (file, 0), 3 << 20, terms()).await.map(|len| assert_eq!(len, 3 << 20)),
+            fs.set_attributes_with(file, emptied, terms(), &permit).await.map(drop),
+        ];
+        let expected = if has_lost { Err(FsError::Disk(sld::DiskError::Lost)) } else { Ok(()) };
+        assert!(results.iter().all(|result| *result == expected), "{results:?}");
+    }
 }
 
 #[tokio::test]
