@@ -192,7 +192,9 @@ impl FileSystem {
     /// unless `privileged` is set.
     pub fn list_xattr(&self, ino: Ino, privileged: bool) -> BoxFuture<'_, Result<Vec<u8>>> {
         Box::pin(async move {
-            let attributes = self.again(|| self.xattrs(ino)).await?;
+            // Newer versions of `ls -l` ask this of each file.
+            let fs = self.for_look_up();
+            let attributes = fs.again(|| fs.xattrs(ino)).await?;
             let names = attributes.keys().filter(|name| privileged || !name.starts_with(b"trusted."));
             Ok(names.flat_map(|name| name.iter().copied().chain(std::iter::once(0))).collect())
         })
