@@ -13,6 +13,7 @@ mod outlive;
 mod requests;
 mod serve;
 
+pub use caller::IsService;
 pub use fence::{BarReason, BarredProgram, Lost, LostLock};
 pub use kernel::Lifetime;
 pub use mount::{

@@ -148,6 +148,7 @@ impl Mounts {
         session: &Session,
         pinned: Option<Cut>,
     ) -> Outcome<ServeOptions> {
+        let keepers = self.keepers.clone();
         Ok(ServeOptions {
             directory: Some(dir.to_path_buf()),
             access_times: table::MountOptions::parse(options, true)?.parsed.access_times(),
@@ -160,6 +161,7 @@ impl Mounts {
             hidden_root: session.hidden_root.clone(),
             pinned,
             enable_flags: self.enable_flags(),
+            is_service: Arc::new(move |group| keepers.fence(group)),
             ..ServeOptions::default()
         })
     }

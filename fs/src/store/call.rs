@@ -23,6 +23,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub trait Author: Send + Sync {
     /// The object whose durability makes the call durable: the file, or the directory that gets or loses the name.
     fn object(&self) -> ObjectId;
+    /// Whether the author belongs to a service. See [`Operation::is_of_service`].
+    fn is_of_service(&self) -> bool {
+        false
+    }
     /// Whether the call may still change its object.
     fn may_commit(&self) -> bool;
     /// The next commit gives the name of this file to another one.
@@ -62,13 +66,13 @@ impl Call {
         let _ = self.author.set(Box::new(author));
     }
 
-    /// Declares that a service makes the call. See [`Operation::is_of_service`].
+    /// Declares that a service inside the daemon makes the call. See [`Operation::is_of_service`].
     pub fn set_of_service(&self) {
         self.is_of_service.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn is_of_service(&self) -> bool {
-        self.is_of_service.load(Ordering::Relaxed)
+        self.is_of_service.load(Ordering::Relaxed) || self.author.get().is_some_and(|author| author.is_of_service())
     }
 
     /// Fails if the call expects another generation of this inode.

@@ -11,6 +11,7 @@ mod rights;
 mod syscall;
 
 pub(super) use process::{Fate, SessionId, Ticks};
+pub use programs::IsService;
 pub(super) use programs::{Actor, Actors, Census, Elder, LOOK_MAX, Program};
 pub(super) use rights::Rights;
 

@@ -13,7 +13,7 @@ use super::{SessionId, Thread, Ticks};
 use foldhash::HashMap;
 use linux::procfs::{self, Stat, Status};
 use parking_lot::Mutex;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a request waits for a look into `/proc`. The process there may in turn wait for the request.
@@ -65,7 +65,13 @@ pub(crate) struct Actor {
     pub(crate) program: Program,
     /// See [`Thread::control_group`].
     pub(crate) control_group: Option<String>,
+    /// Whether it belongs to a service of `pulsar ha`, or may do so.
+    pub(crate) is_of_service: bool,
 }
+
+/// Returns whether a control group belongs to a service of this node. For `None`, it returns whether the node runs any: the caller
+/// cannot be seen, and the kernel's NFS server is such a caller.
+pub type IsService = Arc<dyn Fn(Option<&str>) -> bool + Send + Sync>;
 
 impl Actor {
     /// Its program and its session. Older daemons knew only the session.
@@ -75,19 +81,33 @@ impl Actor {
 }
 
 /// The threads that have called recently.
-#[derive(Debug, Default)]
-pub(crate) struct Actors(Mutex<HashMap<u32, Arc<Actor>>>);
+pub(crate) struct Actors {
+    known: Mutex<HashMap<u32, Arc<Actor>>>,
+    is_service: IsService,
+}
+
+impl std::fmt::Debug for Actors {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.known.fmt(f)
+    }
+}
 
 impl Actors {
+    pub(crate) fn new(is_service: IsService) -> Actors {
+        Actors { known: Mutex::default(), is_service }
+    }
+
     pub(crate) async fn of(&self, thread: Thread) -> Arc<Actor> {
-        static UNSEEN: LazyLock<Arc<Actor>> = LazyLock::new(Arc::default);
-        let Some(session) = thread.session() else { return UNSEEN.clone() };
-        if let Some(actor) = self.0.lock().get(&thread.0).filter(|actor| actor.session == Some(session)) {
+        let session = thread.session();
+        if let Some(actor) = self.known.lock().get(&thread.0).filter(|actor| actor.session == session) {
             return actor.clone();
         }
-        // The box keeps the futures of all requests small.
-        let actor = Arc::new(Box::pin(inspect(thread, session)).await);
-        let mut actors = self.0.lock();
+        let actor = Arc::new(match session {
+            // The box keeps the futures of all requests small.
+            Some(session) => Box::pin(inspect(thread, session, &self.is_service)).await,
+            None => Actor { is_of_service: (self.is_service)(None), ..Actor::default() },
+        });
+        let mut actors = self.known.lock();
         if actors.len() >= THREADS_MAX {
             actors.clear();
         }
@@ -97,11 +117,11 @@ impl Actors {
 
     /// Call this regularly, because the kernel reuses ids, and processes can change their control group.
     pub(crate) fn forget(&self) {
-        self.0.lock().clear();
+        self.known.lock().clear();
     }
 }
 
-async fn inspect(thread: Thread, session: SessionId) -> Actor {
+async fn inspect(thread: Thread, session: SessionId, is_service: &IsService) -> Actor {
     let (status, control_group) = (Status::of(thread.0), thread.control_group());
     let number = |name| status.as_ref().and_then(|status| status.number(name, 0));
     let (process, parent) = (number("Tgid").unwrap_or(thread.0), Thread(number("PPid").unwrap_or(0)));
@@ -112,7 +132,9 @@ async fn inspect(thread: Thread, session: SessionId) -> Actor {
             program = parent.session().map(Program::from);
         }
     }
-    Actor { process, session: Some(session), program: program.unwrap_or(session.into()), control_group }
+    // A thread that has ended meanwhile has no status.
+    let is_of_service = (control_group.is_some() || status.is_none()) && is_service(control_group.as_deref());
+    Actor { process, session: Some(session), program: program.unwrap_or(session.into()), control_group, is_of_service }
 }
 
 /// The processes of the programs. It reads `/proc` at the first question.

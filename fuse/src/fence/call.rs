@@ -57,6 +57,10 @@ impl Author for Call {
         self.ino.object()
     }
 
+    fn is_of_service(&self) -> bool {
+        self.actors.iter().any(|actor| actor.is_of_service)
+    }
+
     fn may_commit(&self) -> bool {
         let is_barred = match self.source {
             Source::Mappings => self.fence.losses().refuses_pages(self.ino, &self.actors, Ticks::now),
@@ -105,7 +109,7 @@ impl Fence {
             actors.push(self.actor(thread).await);
         }
         if actors.is_empty() {
-            actors.push(Arc::default());
+            actors.push(self.actor(Thread(0)).await);
         }
         // A page waits for no look, because its file can have very many.
         if !matches!(source, Source::Mappings) && self.losses().bars(&actors[0]) {

@@ -31,6 +31,7 @@ pub use report::{BarReason, BarredProgram, Lost, LostLock};
 use super::caller::{Actor, Actors, Fate, Program, Thread, Ticks};
 use super::kernel::Lifetime;
 use super::outlive::ledger::{Fact, Ledger};
+use crate::IsService;
 use fs::{Ino, Time};
 use fuser::FileHandle;
 use losses::Losses;
@@ -71,14 +72,14 @@ pub(crate) struct Fence {
 }
 
 impl Fence {
-    pub(super) fn new(ledger: &Arc<Ledger>, pending: &Arc<Mutex<Pending>>) -> Fence {
+    pub(super) fn new(ledger: &Arc<Ledger>, pending: &Arc<Mutex<Pending>>, is_service: IsService) -> Fence {
         pending.lock().add_ledger(ledger);
         Fence {
             pending: pending.clone(),
             losses: Losses::new(ledger).into(),
             has_spoiled: AtomicBool::new(false),
             mappers: Mappers::new(ledger.clone()).into(),
-            actors: Actors::default(),
+            actors: Actors::new(is_service),
             elders: Arc::default(),
             deaths: AtomicU64::new(0),
             wary: AtomicU32::new(0),

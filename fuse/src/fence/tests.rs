@@ -63,7 +63,8 @@ impl std::ops::Deref for Mount {
 impl Mount {
     fn with(ledger: Ledger) -> Mount {
         let (facts, ledger) = (ledger.facts(), Arc::new(ledger));
-        let (fence, handles) = (Arc::new(Fence::new(&ledger, &Arc::default())), Handles::new(ledger.clone()));
+        let (fence, handles) =
+            (Arc::new(Fence::new(&ledger, &Arc::default(), Arc::new(|_| false))), Handles::new(ledger.clone()));
         handles.restore(None, &facts);
         fence.restore(&facts);
         fence.undo(&facts, Ticks::now());

@@ -53,7 +53,7 @@ impl Mounts {
         if let Some(notices) = &options.notices {
             self.handle_notices(notices, fs);
         }
-        let fence = Arc::new(Fence::new(&options.ledger, &self.pending));
+        let fence = Arc::new(Fence::new(&options.ledger, &self.pending, options.is_service.clone()));
         self.fences.lock().push(Arc::downgrade(&fence));
         let mount = Arc::new(Mount {
             id: MountId(self.made.fetch_add(1, Ordering::Relaxed)),

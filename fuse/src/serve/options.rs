@@ -1,6 +1,6 @@
 //! The options that a mount gets from the node that serves it.
 
-use crate::{HiddenRoot, Ledger, Lifetime};
+use crate::{HiddenRoot, IsService, Ledger, Lifetime};
 use cluster::BoxFuture;
 use cluster::config::Cut;
 use fs::AccessTimes;
@@ -42,6 +42,8 @@ pub struct ServeOptions {
     pub pinned: Option<Cut>,
     /// The mount calls this before it sets a flag.
     pub enable_flags: EnableFlags,
+    /// Tells the processes of services. The node keeps none of their changes across an absence.
+    pub is_service: IsService,
 }
 
 impl Default for ServeOptions {
@@ -59,6 +61,7 @@ impl Default for ServeOptions {
             hidden_root: None,
             pinned: None,
             enable_flags: Arc::new(|| Box::pin(std::future::ready(true))),
+            is_service: Arc::new(|_| false),
         }
     }
 }

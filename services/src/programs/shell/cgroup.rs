@@ -36,6 +36,11 @@ impl Cgroup {
         Cgroup::at(text.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or("/"))
     }
 
+    /// Whether another group is this one, or lies below it.
+    pub(super) fn contains(&self, other: &Cgroup) -> bool {
+        other.0.starts_with(&self.0)
+    }
+
     pub(super) fn child(&self, name: &str) -> Cgroup {
         Cgroup(self.0.join(name))
     }

@@ -107,6 +107,16 @@ impl Keepers {
         self.seats().iter().filter_map(|seat| self.load(seat)).flat_map(|traces| traces.units).map(|unit| unit.name).collect()
     }
 
+    /// Whether the control group with this path belongs to a keeper, or to one of its units. `None` stands for any group.
+    pub fn fence(&self, group: Option<&str>) -> bool {
+        let all = Vec::from_iter(self.seats().iter().filter_map(|seat| self.load(seat)));
+        if all.is_empty() {
+            return false;
+        }
+        let Some(Ok(group)) = group.map(Cgroup::at) else { return true };
+        all.iter().any(|traces| traces.cgroup.contains(&group) || traces.units.iter().any(|unit| unit.cgroup.contains(&group)))
+    }
+
     pub(super) fn save(&self, seat: &Name, traces: &Traces) -> io::Result<()> {
         let new = self.file(seat, "new");
         let saved =

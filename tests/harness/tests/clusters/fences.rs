@@ -51,7 +51,7 @@ impl Drop for Session {
 }
 
 /// The process of a node's daemon.
-fn daemon(cluster: &RealCluster, node: usize) -> Pid {
+pub(crate) fn daemon(cluster: &RealCluster, node: usize) -> Pid {
     let text = fs::read_to_string(cluster.dir().join(format!("state/n{node}/data/pulsard.pid"))).expect("its pid file");
     Pid::from_raw(text.split_whitespace().next().and_then(|pid| pid.parse().ok()).expect("a pid"))
 }

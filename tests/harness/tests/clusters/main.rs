@@ -18,6 +18,7 @@ mod flow;
 mod formats;
 mod guards;
 mod handover;
+mod hiccups;
 mod holders;
 mod identity;
 mod install;

@@ -1,0 +1,63 @@
+//! A node is declared dead for a moment. Its programs only pause, unless another node has used their files.
+
+use crate::common::{pulsar, wait_events};
+use crate::fences::daemon;
+use crate::services::{add, on, owner_after};
+use harness::cluster::{Options, RealCluster, sh};
+use harness::locker::{Worker, ok};
+use nix::libc;
+use std::fs;
+use std::path::Path;
+
+/// Writes to a file that its successors never open, and freezes its daemon at once. It gets the daemon's id through a pipe.
+const PRIVATE_WRITER: &str = "
+import os, signal, time
+log = os.open('term' + os.environ['PULSAR_TERM'], os.O_WRONLY | os.O_CREAT); os.fsync(log)
+daemon = int(open('PIPE').read())
+os.write(log, b'late'); os.kill(daemon, signal.SIGSTOP); time.sleep(9999)
+";
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn look_ups_and_snapshots_cost_nothing() {
+    let cluster = RealCluster::up(&Options::default());
+    let (near, far) = (cluster.mount(1), cluster.mount(2));
+    sh(&far, "mkdir own other; touch own/log own/lock; sync -f .");
+    pulsar(&cluster, 1, &["quota", "set", &near.display().to_string(), "--size", "100M"]);
+    let mut holder = Worker::start(Path::new(env!("CARGO_BIN_EXE_locks")), &[&far.join("own/lock")]);
+    assert_eq!(holder.ask("flock 0 ex"), ok());
+    sh(cluster.dir(), &format!("printf unwritten >n2/own/log; printf unwritten >n2/new; kill -STOP {}", daemon(&cluster, 2)));
+    sh(&near, "stat own/log; ls -l own; df .; echo more >other/file; sync other/file");
+    std::thread::scope(|scope| {
+        let snapshot = scope.spawn(|| pulsar(&cluster, 1, &["snapshot", "create", "dev", "during"]));
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        cluster.verb("resume", &[2]);
+        snapshot.join().expect("no panic");
+    });
+    sh(&far, "sync own/log new");
+    assert_eq!(sh(&near, "cat own/log new .snapshots/during/new"), "unwritten".repeat(3));
+    let mut rival = Worker::start(Path::new(env!("CARGO_BIN_EXE_locks")), &[&near.join("own/lock")]);
+    assert_eq!([rival.ask("flock 0 ex"), holder.ask("write 0 mine")], [Err(libc::EAGAIN), ok()]);
+    let told = wait_events(&cluster, "has kept").concat();
+    assert!(told.contains("the locks on 1 file") && !told.contains("lost"), "{told}");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn only_a_service_loses_its_changes() {
+    let cluster = RealCluster::up(&Options::default());
+    let (own, other) = (cluster.mount(1), cluster.mount(2));
+    sh(&own, "mkdir service; touch log; sync -f .");
+    sh(cluster.dir(), "mkfifo pipe");
+    let (dir, pipe) = (own.join("service"), cluster.dir().join("pipe"));
+    let script = PRIVATE_WRITER.replace("PIPE", &pipe.display().to_string());
+    add(&cluster, &format!("writer --on n1,n2 --dir {}", dir.display()), "python3", &script);
+    assert_eq!(owner_after(&cluster, 2, "writer", 0), (1, 1));
+    sh(cluster.dir(), &format!("exec 3>pipe; printf kept >n1/log; echo {} >&3", daemon(&cluster, 1)));
+    assert_eq!(owner_after(&cluster, 2, "writer", 1), (2, 2));
+    cluster.verb("resume", &[1]);
+    sh(&own, "sync log");
+    assert_eq!(["log", "service/term1"].map(|name| fs::read_to_string(other.join(name)).expect("a file")), ["kept", ""]);
+    assert!(wait_events(&cluster, "has kept").concat().contains("a service made the changes"));
+    on(&cluster, 2, "ha remove writer");
+}
