@@ -53,7 +53,7 @@ fn drill_of_freezes_shows_no_error() {
 }
 
 #[test]
-#[ignore = "long: needs systemd, PostgreSQL and nginx"]
+#[ignore = "long: needs systemd, PostgreSQL and nginx; alone, because PostgreSQL's recovery takes a minute on a busy machine"]
 fn drill_of_crashes_needs_no_command() {
     drill("crashes");
 }
