@@ -197,7 +197,7 @@ impl Server {
             let new_epoch = new.epoch() > old.epoch();
             state.view = Arc::clone(&new);
             self.progress.follow(&new);
-            let mut notes = if new_epoch { state.note_syncing(&new, None) } else { Vec::new() };
+            let mut notes = if new_epoch || !old.member { state.note_syncing(&new, None) } else { Vec::new() };
             // A node that is not a member also sees the end of the recovery, but its disks took no part in it.
             if new.member && new.recovered >= Layer::Mirror && (new_epoch || old.recovered < Layer::Mirror) {
                 notes.extend(state.note_certain(&new));
@@ -469,6 +469,10 @@ impl Server {
                 if !copy.disk.barrier().await {
                     return Err(Reply::Faulted);
                 }
+                // A syncing copy may have groups that the others have long dropped. It forgets them once its node is a member.
+                if copy.is_syncing() && !self.view().member {
+                    return Ok((Reply::Uncertain { groups: Vec::new(), more: false }, Vec::new()));
+                }
                 let (groups, more) = copy.disk.uncertain(mirror, after, UNCERTAIN_BYTES).await.map_err(fault)?;
                 let mut parts = Vec::new();
                 let mut heads = Vec::with_capacity(groups.len());
@@ -597,9 +601,13 @@ impl State {
     /// Records which copies start syncing. Their uncertain groups no longer matter, because everything that the copies
     /// have of their last epochs will be compared with a good copy. The note must be durable, so that the groups do not
     /// come back as uncertain once the copy is in sync.
+    ///
+    /// Only a member knows that. After a restart, the node's first view may be older than the epoch that has put a copy in sync.
     fn note_syncing(&mut self, view: &View, only: Option<DiskId>) -> Notes {
         let mut notes = Vec::new();
-        let Some(incarnation) = view.config.nodes.get(&view.me).map(|n| n.incarnation) else { return notes };
+        let Some(incarnation) = view.config.nodes.get(&view.me).filter(|_| view.member).map(|n| n.incarnation) else {
+            return notes;
+        };
         self.syncing.retain(|(mirror, disk), _| {
             view.config.mirrors.get(mirror).is_some_and(|info| info.members.iter().any(|member| member.disk == *disk))
         });
