@@ -43,4 +43,4 @@ pub use notice::Notice;
 pub use peers::ServicesAnswerer;
 pub use shutdown::Written;
 pub use snapshots::schedule::name_at;
-pub use start::{Parts, Upkeep, cache_of, tags_beside};
+pub use start::{Between, Parts, Upkeep, cache_of, tags_beside};

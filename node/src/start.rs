@@ -35,11 +35,26 @@ pub struct Parts {
     pub mirror_options: MirrorOptions,
     /// The settings of the shared disk. See [`cache_of`].
     pub sld_options: sld::Options,
-    /// Stands between the shared disk and the mirrors. The simulator plants bugs there.
-    pub between: fn(Arc<dyn Mirrors>) -> Arc<dyn Mirrors>,
+    /// Stands between the shared disk and what it calls. The daemon passes `()`.
+    pub between: Box<dyn Between>,
     /// The locks and the open files of the previous daemon's programs.
     pub inherited: (sld::Bequest, Vec<ObjectId>),
 }
+
+/// Wraps what the shared disk calls. The simulator watches and plants bugs there.
+pub trait Between: Send + Sync {
+    /// Wraps the mirrors.
+    fn mirrors(&self, inner: Arc<dyn Mirrors>) -> Arc<dyn Mirrors> {
+        inner
+    }
+
+    /// Wraps the other nodes, as this one asks them after an absence.
+    fn witnesses(&self, inner: Box<dyn sld::Witnesses>) -> Box<dyn sld::Witnesses> {
+        inner
+    }
+}
+
+impl Between for () {}
 
 /// The schedule of a node's upkeep. Zero switches a task off.
 #[derive(Clone, Copy, Debug)]
@@ -77,7 +92,7 @@ impl Node {
             }
         }
         let mirror = Mirror::start_open(cluster.clone(), known, mirror_options).context(|| "cannot start".into())?;
-        let sld = Sld::start(cluster.clone(), between(mirror.mirrors()), sld_options);
+        let sld = Sld::start(cluster.clone(), between.mirrors(mirror.mirrors()), sld_options);
         sld.keep_open(&open);
         let locks = sld::Locks::resume(cluster.clone(), locks);
         let notices = sld::Notices::start(cluster.clone());
@@ -110,7 +125,7 @@ impl Node {
             mirror,
             sld,
         });
-        node.listen();
+        node.listen(&*between);
         for device in new {
             let weak = Arc::downgrade(&node);
             node.spawn(async move {
@@ -127,7 +142,7 @@ impl Node {
     }
 
     /// Begins to answer the other nodes, and to watch the layers.
-    fn listen(self: &Arc<Self>) {
+    fn listen(self: &Arc<Self>, between: &dyn Between) {
         let weak = Arc::downgrade(self);
         self.notices.on_notice(Box::new(move |object| {
             // `None` would end this handler for good.
@@ -143,7 +158,7 @@ impl Node {
         let weak = Arc::downgrade(self);
         let step = Arc::new(move |step| weak.upgrade().map(|node| node.take_step(step)));
         let _ = self.peers.set(Peers::start(&*self.cluster, answer, step));
-        self.sld.keep_across_absences(self.locks.clone(), Box::new(Witnesses(Arc::downgrade(self))));
+        self.sld.keep_across_absences(self.locks.clone(), between.witnesses(Box::new(Witnesses(Arc::downgrade(self)))));
         self.spawn(follow_view(self.cluster.view(), self.events.clone()));
         self.spawn(self.lost_blocks.clone().watch(self.cluster.clone(), self.mirror.mirrors()));
         self.spawn(stalls::sample(Arc::downgrade(self)));

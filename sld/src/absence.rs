@@ -15,6 +15,20 @@ use cluster::{Epoch, NodeId};
 use mirror::Completion;
 use serde::{Deserialize, Serialize};
 
+/// A bug in the rule for returns. The simulator plants it, and must find it.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Planted {
+    /// The node asks only before it takes its tokens.
+    AsksFirst,
+    /// The node drops a used object without those that are tied to it.
+    IgnoresTies,
+    /// Only a change counts as a use.
+    FreeReads,
+    /// A snapshot costs the node nothing.
+    IgnoresCuts,
+}
+
 /// The question of a node that returns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsedAfter {

@@ -143,7 +143,7 @@ async fn start_node(
         host: Arc::new(Machine { state_dir: settings.state_dir.clone(), commit }),
         mirror_options: settings.mirror_options(),
         sld_options: node::cache_of(settings.cache_bytes()),
-        between: |mirrors| mirrors,
+        between: Box::new(()),
         inherited,
     })
     .await?;

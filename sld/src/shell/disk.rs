@@ -11,7 +11,7 @@ use super::meters;
 use super::node::{LEASE_POLL, Node};
 use super::recall::Recaller;
 use super::search::Wanted;
-use crate::absence::Courtesy;
+use crate::absence::{Courtesy, Planted};
 use crate::api::{
     Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, InWindow, Mode, ObjectId, Operation, Purpose, TokenSet,
     Upcalls, Usage, Use, Want, ZEROS,
@@ -591,7 +591,9 @@ impl PulsarDisk {
 
     /// Notes the uses of an operation that has got its tokens. Returns the generation of the tokens.
     fn begin_use(&self, tokens: &mut Tokens, wants: &[Want]) -> u64 {
-        for (object, _) in wants.iter().filter(|(object, _)| tokens.holder.begins_use(*object, self.purpose == Purpose::LookUp)) {
+        let has_free_reads = self.shared.node.options.planted == Some(Planted::FreeReads);
+        let is_look_up = |mode| self.purpose == Purpose::LookUp || has_free_reads && mode == Mode::Shared;
+        for (object, _) in wants.iter().filter(|(object, mode)| tokens.holder.begins_use(*object, is_look_up(*mode))) {
             self.shared.node.uses.lock().note(*object);
         }
         tokens.holder.generation()

@@ -7,7 +7,7 @@ use super::disk::{DiskShared, PulsarDisk};
 use super::handover::Revoked;
 use super::meters;
 use super::parking::Kept;
-use crate::absence::{Courtesy, History, Used, UsedAfter};
+use crate::absence::{Courtesy, History, Planted, Used, UsedAfter};
 use crate::api::{DiskError, Mode, ObjectId, Purpose};
 use crate::blocks::allocator::Question;
 use crate::calls::{Calls, Cause, waiting_for};
@@ -59,6 +59,8 @@ pub struct Options {
     pub age_max: Duration,
     /// Maximum number of blocks that read-ahead fetches at a time.
     pub read_ahead_blocks: usize,
+    #[doc(hidden)]
+    pub planted: Option<Planted>,
 }
 
 impl Default for Options {
@@ -70,6 +72,7 @@ impl Default for Options {
             age_start: Duration::from_secs(1),
             age_max: Duration::from_millis(4500),
             read_ahead_blocks: 16_384,
+            planted: None,
         }
     }
 }

@@ -13,7 +13,7 @@ use super::disk::{DiskShared, Held, Wants};
 use super::locks::{Grant, Locks, ParkedLocks, broken};
 use super::node::{Absence, LEASE_POLL, Node, Sld};
 use super::parking::Kept;
-use crate::absence::{Used, UsedAfter};
+use crate::absence::{Planted, Used, UsedAfter};
 use crate::api::{Mode, ObjectId};
 use crate::blocks::writeback::TiedSet;
 use crate::tokens::message::fs_of;
@@ -169,6 +169,10 @@ fn removed(config: &Config) -> usize {
 }
 
 impl Returning<'_> {
+    fn has(&self, bug: Planted) -> bool {
+        self.node.options.planted == Some(bug)
+    }
+
     fn step(&self) {
         *self.idle.lock() = Duration::ZERO;
     }
@@ -203,7 +207,9 @@ impl Returning<'_> {
         // The first answer proves nothing. It spares the wait for tokens that other nodes are busy with.
         self.forfeit_used(before, &mut candidates, proof).await?;
         self.take_back(&candidates, proof).await.ok_or(Forfeit::Stalled)?;
-        self.forfeit_used(before, &mut candidates, proof).await?;
+        if !self.has(Planted::AsksFirst) {
+            self.forfeit_used(before, &mut candidates, proof).await?;
+        }
         for (disk, sets) in candidates {
             let objects = sets.into_iter().flat_map(|set| set.objects).collect();
             let kept = disk.probe(objects, &|| self.step()).await.map_err(|_| Forfeit::Stalled)?;
@@ -244,7 +250,7 @@ impl Returning<'_> {
             let mut reverts = reverts.filter(|(_, epoch)| **epoch > before.epoch).filter_map(|(id, _)| config.mirrors.get(id));
             if !config.filesystems.contains_key(&disk.fs) || reverts.any(|mirror| mirror.fs == disk.fs) {
                 proof.forfeit(Forfeit::Reverted, &sets);
-            } else if config.snapshots_of(disk.fs).made != before.snapshots_of(disk.fs).made {
+            } else if config.snapshots_of(disk.fs).made != before.snapshots_of(disk.fs).made && !self.has(Planted::IgnoresCuts) {
                 proof.forfeit(Forfeit::Snapshot, &sets);
             } else if !sets.is_empty() && broken_locks.iter().all(|object| fs_of(&config, *object) != Some(disk.fs)) {
                 candidates.push((disk, sets));
@@ -301,7 +307,11 @@ impl Returning<'_> {
             self.step();
         }
         self.check_witnesses()?;
+        tracing::debug!(?used, "other nodes have used these during the absence");
         candidates.retain_mut(|(_, sets)| {
+            if self.has(Planted::IgnoresTies) {
+                sets.iter_mut().for_each(|set| set.objects.retain(|object| !used.contains(object)));
+            }
             proof.forfeit(Forfeit::Used, &Vec::from_iter(sets.extract_if(.., |set| set.needs().any(|o| used.contains(&o)))));
             !sets.is_empty()
         });

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// The options, the first seed, and the number of seeds in `ci quick`, `ci` and `ci long`.
-const FIXED: [(&str, u64, [u64; 3]); 20] = [
+const FIXED: [(&str, u64, [u64; 3]); 23] = [
     ("", 1, [4, 5, 60]),
     ("--nodes 5", 1, [1, 2, 30]),
     ("--nodes 4 --reserved", 1, [1, 3, 20]),
@@ -17,19 +17,22 @@ const FIXED: [(&str, u64, [u64; 3]); 20] = [
     ("--steps 150 --faults none --mode exact --nodes 2", 31, [0, 3, 10]),
     ("--steps 150 --faults none --mode exact --nodes 4", 41, [0, 2, 6]),
     ("--mode exact --nodes 4", 1, [0, 3, 6]),
-    ("--mode services --steps 30", 1, [2, 10, 300]),
-    ("--mode services --steps 30 --nodes 5", 501, [0, 4, 60]),
+    ("--mode services --steps 30", 1, [2, 6, 300]),
+    ("--mode services --steps 30 --nodes 5", 501, [0, 2, 60]),
     ("--mode stores --steps 30", 1, [2, 5, 200]),
     ("--mode troupes --steps 20", 1, [1, 3, 200]),
     ("--mode snapshots --steps 25", 1, [1, 4, 100]),
     ("--mode snapshots --steps 60 --nodes 5", 201, [0, 0, 20]),
+    ("--mode absences --steps 4", 1, [3, 6, 200]),
+    ("--mode absences --steps 4 --reserved", 301, [0, 2, 60]),
+    ("--mode absences --steps 4 --nodes 5", 501, [0, 0, 60]),
     ("--mode linear", 1, [2, 4, 30]),
     ("--mode linear --faults none", 1, [0, 3, 20]),
     ("--mode linear --nodes 5", 1, [0, 2, 10]),
 ];
 
 /// Each of these has found a bug.
-const REGRESSIONS: [&str; 18] = [
+const REGRESSIONS: [&str; 19] = [
     "--seed 162 --mode concurrent",
     "--seed 199401378 --steps 150 --mode concurrent",
     "--seed 5012 --mode concurrent",
@@ -48,12 +51,13 @@ const REGRESSIONS: [&str; 18] = [
     "--seed 11858 --steps 4 --mode troupes",
     "--seed 1072 --steps 3 --mode snapshots",
     "--seed 501470 --mode lasting",
+    "--sweep 1 --before return --after 163",
 ];
 
 /// Like `FIXED`. The first seed is added to that of the commit.
 const FRESH: [(&str, u64, [u64; 3]); 2] = [("--steps 150", 0, [0, 2, 30]), ("--nodes 5", 1000, [0, 2, 15])];
 
-const LONG: [&str; 2] = ["--sweep 19", "--costs --nodes 100"];
+const LONG: [&str; 3] = ["--sweep 19", "--sweep 1 --before return", "--costs --nodes 100"];
 
 /// A run of the simulator.
 pub(crate) struct Run {

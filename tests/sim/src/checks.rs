@@ -80,7 +80,7 @@ impl World {
     }
 
     /// Runs the check of the file system, which must find no damage. Leftovers of a crash are not damage.
-    async fn check_files(&mut self) -> Result<(), String> {
+    pub(super) async fn check_files(&mut self) -> Result<(), String> {
         let Some(fs) = self.fs(0) else { return Ok(()) };
         let checked = tokio::time::timeout(PATIENCE, fs.check(&mut |_, _, _| {})).await;
         let report = checked.map_err(|_| "fsck does not finish")?.map_err(|e| format!("fsck: {e}"))?;

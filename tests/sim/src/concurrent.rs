@@ -6,7 +6,8 @@
 
 use super::registers::{Register, Version};
 use super::snapshots::Gallery;
-use super::stack::disk_of;
+use super::stack::{Stack, disk_of};
+use super::taps::Taps;
 use super::world::{PATIENCE, World};
 use super::{Planted, trim};
 use crate::driver::NodeDriver;
@@ -16,6 +17,7 @@ use oracle::driver::Driver;
 use oracle::op::{Fallocate, Op, OpenHow, Outcome, RenameFlag, Reply, errno};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -28,6 +30,10 @@ const PER_NODE: usize = PLACED + 1;
 
 pub(super) struct Shared {
     pub(super) registers: Vec<Mutex<Register>>,
+    /// Each read by another node holds a clone of its register's entry.
+    readers: Vec<Arc<()>>,
+    /// For each node, whether the others leave its first register alone.
+    is_spared: Vec<AtomicBool>,
     /// Whether each node may have lost changes, or may lose some soon.
     uncertain: Vec<AtomicBool>,
     /// How many times each node became uncertain.
@@ -44,6 +50,8 @@ impl Shared {
         let registers = (0..nodes * PER_NODE).map(|n| Mutex::new(Register::new(n as u32, lens[n % lens.len()]))).collect();
         Shared {
             registers,
+            readers: (0..nodes * PER_NODE).map(|_| Arc::new(())).collect(),
+            is_spared: (0..nodes).map(|_| AtomicBool::new(false)).collect(),
             uncertain: (0..nodes).map(|_| AtomicBool::new(false)).collect(),
             doubts: (0..nodes).map(|_| AtomicU64::new(0)).collect(),
             failure: Mutex::new(None),
@@ -64,14 +72,55 @@ impl Shared {
         register / PER_NODE
     }
 
+    fn registers_of(&self, node: usize) -> &[Mutex<Register>] {
+        &self.registers[node * PER_NODE..(node + 1) * PER_NODE]
+    }
+
+    /// A node's process ends.
     pub(super) fn lose(&self, node: usize) {
+        self.depart(node, false);
+        self.forfeit(node);
+        self.registers_of(node).iter().for_each(|r| r.lock().tell());
+    }
+
+    /// A node may drop all its changes.
+    fn forfeit(&self, node: usize) {
+        self.registers_of(node).iter().for_each(|r| r.lock().lose());
+    }
+
+    /// All nodes that are away may drop all their changes.
+    fn end_proofs(&self) {
+        (0..self.uncertain.len())
+            .filter(|node| self.uncertain[*node].load(Ordering::Relaxed))
+            .for_each(|node| self.forfeit(node));
+    }
+
+    /// A node may be declared dead while it lives.
+    pub(super) fn depart(&self, node: usize, is_spared: bool) {
         self.uncertain[node].store(true, Ordering::Relaxed);
         self.doubts[node].fetch_add(1, Ordering::Relaxed);
-        self.registers[node * PER_NODE..(node + 1) * PER_NODE].iter().for_each(|r| r.lock().lose());
+        self.is_spared[node].store(is_spared, Ordering::Relaxed);
+        for which in node * PER_NODE..(node + 1) * PER_NODE {
+            let mut r = self.registers[which].lock();
+            // The others change the directory of the replaced register, and may allocate the blocks of a first version.
+            if which % PER_NODE == PLACED || r.durable() == 0 || Arc::strong_count(&self.readers[which]) > 1 {
+                r.lose();
+            }
+        }
+    }
+
+    /// Another node uses a register until it drops the result.
+    fn begin_use(&self, which: usize) -> Arc<()> {
+        if self.uncertain[self.owner(which)].load(Ordering::Relaxed) {
+            self.registers[which].lock().lose();
+        }
+        self.readers[which].clone()
     }
 
     pub(super) fn trust(&self, node: usize) {
         self.uncertain[node].store(false, Ordering::Relaxed);
+        self.is_spared[node].store(false, Ordering::Relaxed);
+        self.registers_of(node).iter().for_each(|r| r.lock().is_doubtful = false);
     }
 }
 
@@ -85,6 +134,7 @@ pub(super) struct Program {
     node: usize,
     rng: Rng,
     driver: NodeDriver,
+    taps: Arc<Mutex<Taps>>,
     /// For each file, the node's number of doubts when an fsync last reported a loss.
     told: BTreeMap<String, u64>,
 }
@@ -184,9 +234,7 @@ impl Program {
 
     fn wrote(&self, which: usize, version: Version, losses: u64) {
         self.shared.count("write");
-        if !self.shared.uncertain[self.node].load(Ordering::Relaxed) {
-            self.shared.registers[which].lock().wrote(version, losses);
-        }
+        self.shared.registers[which].lock().wrote(version, losses);
     }
 
     /// Runs fsync. After each loss, the next fsync of the file reports it once, however late that is.
@@ -210,15 +258,22 @@ impl Program {
     async fn sync(&mut self, which: usize, version: Version, op: Op) {
         let what = if matches!(op, Op::FsyncDir { .. }) { "the directory".to_owned() } else { path(which) };
         let done = self.shared.no_fsync || self.fsync(what, op).await;
-        if done {
-            self.shared.count("fsync");
-            let mut r = self.shared.registers[which].lock();
-            r.synced = r.synced.max(version);
+        let mut r = self.shared.registers[which].lock();
+        if !done {
+            return r.tell();
+        }
+        self.shared.count("fsync");
+        r.synced = r.synced.max(version);
+        // The fsync of another file in the directory may have reported a lost rename.
+        if which % PER_NODE != PLACED {
+            r.judge_fsync().unwrap_or_else(|what| self.shared.fail(format!("n{}: {what}", self.node + 1)));
         }
     }
 
     async fn read(&mut self, which: usize) {
-        let doubts = self.doubts();
+        let (doubts, by_writer) = (self.doubts(), self.shared.owner(which) == self.node);
+        let _used = (!by_writer).then(|| self.shared.begin_use(which));
+        let returns = self.taps.lock().returns.len();
         let (before, len) = {
             let r = self.shared.registers[which].lock();
             (r.before(), r.len as u32)
@@ -226,6 +281,8 @@ impl Program {
         let how = OpenHow { read: true, ..OpenHow::default() };
         let opened = self.run(Op::Open { slot: 3, path: path(which), how }).await;
         let is_open = opened.is_ok();
+        let is_late = which % PER_NODE == PLACED && self.taps.lock().returns.len() != returns;
+        let before = if is_late { before.by_old_name() } else { before };
         let read = match opened {
             Ok(_) => self.run(Op::Read { slot: 3, offset: 0, len: len + 1000 }).await,
             Err(error) => Err(error),
@@ -235,7 +292,6 @@ impl Program {
         match read {
             Ok(Reply::Bytes(bytes)) => {
                 self.shared.count("read");
-                let by_writer = self.shared.owner(which) == self.node;
                 let judged = self.shared.registers[which].lock().judge(before, &bytes, by_writer);
                 if let Err(what) = judged {
                     self.shared.fail(format!("n{}: {what}", self.node + 1));
@@ -323,7 +379,11 @@ impl Program {
                 1 => self.replace().await,
                 2 => {
                     let which = self.rng.below(self.shared.registers.len() as u64) as usize;
-                    self.read(which).await;
+                    let owner = self.shared.owner(which);
+                    let is_spared = which.is_multiple_of(PER_NODE) && self.shared.is_spared[owner].load(Ordering::Relaxed);
+                    if owner == self.node || !is_spared {
+                        self.read(which).await;
+                    }
                 }
                 _ => self.churn(number).await,
             }
@@ -358,11 +418,13 @@ pub(super) struct Programs {
     keeper: Option<usize>,
     /// The snapshots, if the nodes take some.
     gallery: Option<Arc<Gallery>>,
+    taps: Arc<Mutex<Taps>>,
 }
 
 impl Programs {
-    pub(super) fn new(shared: Arc<Shared>, nodes: usize) -> Programs {
-        Programs { shared, keeper: None, gallery: None, tasks: (0..nodes).map(|_| Vec::new()).collect() }
+    pub(super) fn new(shared: Arc<Shared>, world: &World) -> Programs {
+        let tasks = (0..world.len()).map(|_| Vec::new()).collect();
+        Programs { shared, keeper: None, gallery: None, tasks, taps: world.taps.clone() }
     }
 
     /// Starts a short script of each kind on a node, if it is up.
@@ -382,10 +444,19 @@ impl Programs {
 
     /// Reads all registers on a node.
     pub(super) async fn read_all(&self, world: &mut World, node: usize) -> Result<(), String> {
+        self.read(world, node, 0..self.shared.registers.len()).await
+    }
+
+    /// Reads one of the registers that another node writes in place.
+    pub(super) async fn read_one(&self, world: &mut World, node: usize, owner: usize) -> Result<(), String> {
+        self.read(world, node, owner * PER_NODE..owner * PER_NODE + 1).await
+    }
+
+    async fn read(&self, world: &mut World, node: usize, registers: Range<usize>) -> Result<(), String> {
         let Some(fs) = world.fs(node) else { return Err("no file system".into()) };
         let mut program = self.program(world.rng.fork(), node, fs);
         let all = async {
-            for which in 0..program.shared.registers.len() {
+            for which in registers {
                 program.read(which).await;
             }
         };
@@ -419,7 +490,14 @@ impl Programs {
     }
 
     fn program(&self, rng: Rng, node: usize, fs: Arc<FileSystem>) -> Program {
-        Program { shared: self.shared.clone(), node, rng, driver: NodeDriver::new(vec![Some(fs)]), told: BTreeMap::new() }
+        let (shared, taps) = (self.shared.clone(), self.taps.clone());
+        Program { shared, node, rng, driver: NodeDriver::new(vec![Some(fs)]), taps, told: BTreeMap::new() }
+    }
+
+    /// Whether a node that is cut off now can prove at its return that no other node has used its files.
+    fn expect_proof(&self, world: &World) -> bool {
+        let visits_all = self.keeper.is_some_and(|node| node < world.len()) || self.gallery.is_some();
+        !visits_all && world.is_steady()
     }
 
     pub(super) fn stop(&mut self, node: usize) {
@@ -446,7 +524,7 @@ pub async fn run(
 ) -> Result<(), String> {
     let nodes = world.len();
     let shared = Arc::new(Shared::new(nodes, no_fsync));
-    let mut programs = Programs::new(shared.clone(), nodes);
+    let mut programs = Programs::new(shared.clone(), world);
     programs.gallery = gallery;
     programs.keeper = Some(world.rng.clone().below(2 * nodes as u64) as usize);
     world.has_moved |= world.is_pooled();
@@ -528,6 +606,7 @@ async fn fault(world: &mut World, programs: &mut Programs, cut: &mut Vec<usize>)
     let victim = world.rng.pick(&well).copied();
     match (world.rng.below(22), victim) {
         (0..=4, Some(node)) if spare => {
+            programs.shared.end_proofs();
             programs.stop(node);
             programs.shared.lose(node);
             if world.rng.percent(50) { world.kill(node) } else { world.power_off(node) }
@@ -548,14 +627,18 @@ async fn fault(world: &mut World, programs: &mut Programs, cut: &mut Vec<usize>)
             settle(world, programs, cut).await?;
         }
         (7 | 8, Some(node)) if spare => {
-            programs.shared.lose(node);
+            programs.shared.depart(node, world.rng.clone().percent(70));
+            if !cut.is_empty() || !programs.expect_proof(world) {
+                programs.shared.end_proofs();
+            }
             world.isolate(node);
             cut.push(node);
         }
         (9, Some(node)) if spare => {
             let other = (node + 1 + world.rng.below(nodes as u64 - 1) as usize) % nodes;
             // The leader decides which of them is declared dead, so it can be any node.
-            (0..nodes).for_each(|n| programs.shared.lose(n));
+            (0..nodes).for_each(|n| programs.shared.depart(n, false));
+            programs.shared.end_proofs();
             if world.rng.percent(50) {
                 world.cut_one_way(node, other)
             } else {
@@ -607,8 +690,15 @@ async fn settle(world: &mut World, programs: &mut Programs, cut: &[usize]) -> Re
     if cut.is_empty() {
         let ids: Vec<_> = (0..world.len()).map(|node| world.id(node)).collect();
         world.settled().await?;
+        // A return may wait for blocks whose copies are all down.
+        if world.is_available() {
+            world.returned().await?;
+        }
         // A node that was removed meanwhile has joined as a new machine.
-        (0..world.len()).filter(|node| world.id(*node) != ids[*node]).for_each(|node| programs.stop(node));
+        for node in (0..world.len()).filter(|node| world.id(*node) != ids[*node]) {
+            programs.stop(node);
+            programs.shared.lose(node);
+        }
         // By then, operations that began earlier have ended.
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
@@ -616,7 +706,7 @@ async fn settle(world: &mut World, programs: &mut Programs, cut: &[usize]) -> Re
         if programs.tasks[node].is_empty() && world.fs(node).is_some() {
             programs.start(world, node)?;
         }
-        if cut.is_empty() {
+        if cut.is_empty() && world.stack(node).is_none_or(Stack::serves) {
             programs.shared.trust(node);
         }
     }

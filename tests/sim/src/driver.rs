@@ -22,6 +22,43 @@ pub struct NodeDriver {
     nodes: Vec<Option<Arc<FileSystem>>>,
     /// The open files, with their generations.
     slots: BTreeMap<(usize, u8), (Ino, u64, OpenHow)>,
+    /// The directory at which all paths begin, if that is not the root.
+    top: Option<String>,
+    /// Whether a service makes the calls.
+    pub(super) is_of_service: bool,
+}
+
+/// The same operation in a subdirectory.
+fn below(top: &str, mut op: Op) -> Op {
+    let enter = |path: &mut String| *path = if path.is_empty() { top.to_owned() } else { format!("{top}/{path}") };
+    match &mut op {
+        Op::Link { from, to } | Op::Rename { from, to, .. } => [from, to].into_iter().for_each(enter),
+        Op::OpenNameless { dir: path, .. }
+        | Op::LinkOpen { to: path, .. }
+        | Op::Mkdir { path, .. }
+        | Op::Mknod { path, .. }
+        | Op::MknodSpecial { path, .. }
+        | Op::Symlink { path, .. }
+        | Op::Unlink { path }
+        | Op::Rmdir { path }
+        | Op::Open { path, .. }
+        | Op::TruncatePath { path, .. }
+        | Op::Stat { path }
+        | Op::Readlink { path }
+        | Op::Readdir { path }
+        | Op::FsyncDir { path }
+        | Op::Chmod { path, .. }
+        | Op::Chown { path, .. }
+        | Op::Utimes { path, .. }
+        | Op::SetXattr { path, .. }
+        | Op::GetXattr { path, .. }
+        | Op::ListXattr { path }
+        | Op::RemoveXattr { path, .. }
+        | Op::SetAcl { path, .. }
+        | Op::GetAcl { path, .. } => enter(path),
+        _ => {}
+    }
+    op
 }
 
 fn err(error: &FsError) -> i32 {
@@ -32,7 +69,12 @@ impl NodeDriver {
     /// Creates a driver for the file systems of some nodes.
     #[must_use]
     pub fn new(nodes: Vec<Option<Arc<FileSystem>>>) -> Self {
-        NodeDriver { nodes, slots: BTreeMap::new() }
+        NodeDriver { nodes, slots: BTreeMap::new(), top: None, is_of_service: false }
+    }
+
+    /// Lets all paths begin at a directory.
+    pub(super) fn below(self, top: Option<&str>) -> Self {
+        NodeDriver { top: top.map(str::to_owned), ..self }
     }
 
     /// A node has died. Drops its descriptors.
@@ -283,6 +325,8 @@ fn stat(a: &Attributes) -> Reply {
 
 impl Driver for NodeDriver {
     async fn run(&mut self, node: usize, op: &Op) -> Outcome {
+        let moved = self.top.as_ref().map(|top| below(top, op.clone()));
+        let op = moved.as_ref().unwrap_or(op);
         match self.attempt(node, op).await {
             // The inode behind a name has disappeared meanwhile. The kernel walks the path again, but only once.
             Err(ESTALE) if op.has_path() => self.attempt(node, op).await,
@@ -294,6 +338,7 @@ impl Driver for NodeDriver {
 impl NodeDriver {
     async fn attempt(&mut self, node: usize, op: &Op) -> Outcome {
         let Some(fs) = self.nodes[node].as_ref().map(|fs| fs.for_call(None)) else { return Err(EIO) };
+        fs.call().filter(|_| self.is_of_service).inspect(|call| call.set_of_service());
         let done = |result: Result<(), FsError>| result.map(|()| Reply::Done).map_err(|e| err(&e));
         let caller = Self::caller();
         match op {

@@ -1,22 +1,76 @@
 //! Runs one operation at a time on changing nodes, and compares each with the oracle. Nodes fail meanwhile, but clients must
 //! not notice. Before a node fails, its changes are made durable, so nothing may be lost.
+//!
+//! While the pool has room, a node is cut off with unwritten changes, open files and a call in progress. The others then work in a second
+//! tree, so the node must keep everything.
 
 use super::disks::{self, Disks};
-use super::snapshots::Album;
+use super::snapshots::{self, Album};
 use super::world::{PATIENCE, World};
 use crate::driver::NodeDriver;
 use cluster::Epoch;
+use cluster::testing::Rng;
 use oracle::driver::{Driver, compare_trees};
 use oracle::generate::{Generator, Profile};
 use oracle::op::{Op, Outcome, Step};
 use oracle::reference::{Comparer, Oracle};
 use std::time::Duration;
 
+/// The directories of the two trees.
+const TOPS: [&str; 2] = ["main", "side"];
+/// The others stay out of an absent node's way for a minute. A run with fewer operations than this takes less.
+const SIDE_STEPS_MAX: u64 = 20;
+
+/// The tree in which the others work while a node is absent.
+struct Side {
+    generator: Generator,
+    oracle: Oracle,
+    comparer: Comparer,
+}
+
+impl Side {
+    /// Makes the directories of both trees.
+    async fn new(world: &World, seed: u64, profile: Profile) -> Result<Side, String> {
+        let mut driver = NodeDriver::new(vec![world.fs(0)]);
+        for top in TOPS {
+            timed(&mut driver, 0, &Op::Mkdir { path: top.into(), mode: 0o755 })
+                .await?
+                .map_err(|e| format!("mkdir: errno {e}"))?;
+        }
+        sync(&driver, 0).await?;
+        Ok(Side { generator: Generator::new(!seed, profile), oracle: Oracle::new(), comparer: Comparer::default() })
+    }
+
+    async fn work(&mut self, world: &mut World, nodes: &[usize]) -> Result<(), String> {
+        let mut driver = NodeDriver::new((0..world.len()).map(|n| world.fs(n)).collect()).below(Some(TOPS[1]));
+        for _ in 0..world.rng.below(SIDE_STEPS_MAX) {
+            let Step { node, op } = self.generator.next_step_on(nodes);
+            let (right, got) = (self.oracle.run(node, &op), timed(&mut driver, node, &op).await?);
+            self.comparer.compare(&op, &right, &got).map_err(|e| format!("on n{}, beside an absent node: {e}", node + 1))?;
+            pause(&mut world.rng, 300).await;
+        }
+        for node in nodes.iter().copied() {
+            self.generator.node_died(node);
+            self.oracle.close_all(node);
+            driver.close_all(node).await;
+            sync(&driver, node).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn pause(rng: &mut Rng, longest_ms: u64) {
+    tokio::time::sleep(Duration::from_millis(rng.below(longest_ms))).await;
+}
+
 struct Run<'a> {
     world: &'a mut World,
     driver: NodeDriver,
     generator: Generator,
     oracle: Oracle,
+    comparer: Comparer,
+    album: Option<Album>,
+    side: Option<Side>,
     disks: Disks,
     /// A node that is cut off. It gets no operations.
     away: Option<usize>,
@@ -29,10 +83,13 @@ struct Run<'a> {
 pub async fn run(world: &mut World, seed: u64, steps: usize, faults: bool, mut album: Option<Album>) -> Result<(), String> {
     let nodes = world.len();
     let profile = Profile { nodes, limit: true, ..Profile::default() };
-    let driver = NodeDriver::new((0..nodes).map(|n| world.fs(n)).collect());
-    let (generator, oracle) = (Generator::new(seed, profile), Oracle::new());
-    let mut run = Run { world, driver, generator, oracle, disks: Disks::default(), away: None };
-    let mut comparer = Comparer::default();
+    // A reserved file system has so few regions that the others need those of the absent node.
+    let side = if faults && world.is_pooled() { Some(Side::new(world, seed, profile).await?) } else { None };
+    let top = side.as_ref().map(|_| TOPS[0]);
+    album.iter_mut().for_each(|album| album.top = top);
+    let driver = NodeDriver::new((0..nodes).map(|n| world.fs(n)).collect()).below(top);
+    let (generator, oracle, comparer) = (Generator::new(seed, profile), Oracle::new(), Comparer::default());
+    let mut run = Run { world, driver, generator, oracle, comparer, album, side, disks: Disks::default(), away: None };
     for at in 0..steps {
         if faults && run.world.rng.below(12) == 0 {
             run.fault().await.map_err(|e| format!("before step {at}: {e}"))?;
@@ -42,25 +99,24 @@ pub async fn run(world: &mut World, seed: u64, steps: usize, faults: bool, mut a
         let Step { node, op } = run.generator.next_step_on(&usable);
         let right = run.oracle.run(node, &op);
         let got = timed(&mut run.driver, node, &op).await.map_err(|e| format!("step {at}: {e}\n{}", world.dump()))?;
-        comparer.compare(&op, &right, &got).map_err(|e| format!("step {at} on n{}: {e}\n{}", node + 1, world.dump()))?;
+        run.comparer.compare(&op, &right, &got).map_err(|e| format!("step {at} on n{}: {e}\n{}", node + 1, world.dump()))?;
         world.cover("operation");
         if got.is_ok() {
             world.cover("operation succeeded");
         }
-        if let Some(album) = &mut album {
+        if let Some(album) = &mut run.album {
             album
-                .step(world, node, &run.oracle, &comparer)
+                .step(world, node, &run.oracle, &run.comparer)
                 .await
                 .map_err(|e| format!("after step {at}: {e}\n{}", world.dump()))?;
         }
         if world.rng.percent(20) {
-            let pause = world.rng.below(3000);
-            tokio::time::sleep(Duration::from_millis(pause)).await;
+            pause(&mut world.rng, 3000).await;
         }
     }
     run.end().await?;
-    album.unwrap_or_default().check_all(run.world).await?;
-    let Run { mut driver, mut oracle, .. } = run;
+    let Run { world, mut driver, mut oracle, mut comparer, album, .. } = run;
+    album.unwrap_or_default().check_all(world).await?;
     for node in 0..nodes {
         let compared = compare_trees(&mut driver, node, &mut oracle, &mut comparer);
         let compared = tokio::time::timeout(PATIENCE, compared).await.map_err(|_| "comparing the trees does not finish")?;
@@ -150,10 +206,12 @@ impl Run<'_> {
                 if self.world.rng.percent(50) { self.world.kill(victim) } else { self.world.power_off(victim) }
             }
             0..=5 if !down.is_empty() => self.bring_back(&down).await?,
+            6 | 7 if calm && spare && self.side.is_some() && self.world.is_steady() && self.world.has_room() => {
+                self.absence(victim).await.map_err(|e| format!("{e}\n{}", self.world.dump()))?;
+            }
             6 | 7 if calm && spare => {
                 sync(&self.driver, victim).await?;
-                // When a node is declared dead, its descriptors become invalid. The oracle does not model that, so close them
-                // first.
+                // The others continue in the same tree, and may remove the node's open files. The oracle does not model that.
                 self.generator.node_died(victim);
                 self.oracle.close_all(victim);
                 self.driver.close_all(victim).await;
@@ -179,6 +237,43 @@ impl Run<'_> {
             _ => {}
         }
         Ok(())
+    }
+
+    /// Cuts a node off in the middle of its work, and lets it return.
+    async fn absence(&mut self, victim: usize) -> Result<(), String> {
+        let Run { world, driver, generator, oracle, comparer, album, side: Some(side), .. } = self else { return Ok(()) };
+        let others = Vec::from_iter((0..world.len()).filter(|node| *node != victim));
+        let (known, before) = (world.taps.lock().returns.len(), 1 + world.rng.below(12));
+        // A snapshot needs a tree that stands still.
+        let (taker, has_calls) = (world.node(others[0]).ok_or("a node is down")?, album.is_none() || world.rng.percent(50));
+        let mut work = async |steps| {
+            for _ in 0..steps {
+                let Step { node, op } = generator.next_step_on(&[victim]);
+                let (right, got) = (oracle.run(node, &op), timed(driver, node, &op).await?);
+                comparer.compare(&op, &right, &got).map_err(|e| format!("on n{}, around its absence: {e}", node + 1))?;
+            }
+            Ok::<(), String>(())
+        };
+        work(before).await?;
+        let away = async {
+            pause(&mut world.rng, 10).await;
+            world.isolate(victim);
+            world.declared_dead(victim).await?;
+            let cut = (!has_calls).then(|| tokio::spawn(snapshots::take(taker, world.rng.next_u64())));
+            side.work(world, &others).await?;
+            world.heal();
+            world.returned().await.map(|()| cut)
+        };
+        let (worked, cut) = tokio::join!(biased; work(if has_calls { 12 } else { 0 }), away);
+        let cut = cut?;
+        if let Some((_, report)) = world.taps.lock().returns[known..].iter().find(|(_, report)| report.dropped > 0) {
+            return Err(format!("no other node has used the files of n{}, but its return ends with {report:?}", victim + 1));
+        }
+        if let Some((album, cut)) = album.as_mut().zip(cut) {
+            let taken = tokio::time::timeout(PATIENCE, cut).await.map_err(|_| "a cut does not finish")?;
+            album.add(world, taken.map_err(|e| e.to_string())?, oracle, comparer)?;
+        }
+        worked
     }
 
     /// Restarts the nodes that are down. Before that, the run may damage their disks or replace a whole machine.

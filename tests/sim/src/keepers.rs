@@ -42,6 +42,8 @@ struct Process {
     core: Keeper,
     news: mpsc::UnboundedSender<News>,
     programs: BTreeMap<Name, Member>,
+    /// The number of each program's start.
+    terms: BTreeMap<Name, u64>,
     cell: Option<Cell>,
     is_frozen: bool,
 }
@@ -119,6 +121,13 @@ impl Floor {
         all
     }
 
+    /// The programs that run on a node at this moment, each with the number of its start.
+    pub(super) fn running(&self, node: usize) -> Vec<(String, u64)> {
+        let host = &self.hosts[node];
+        let keepers = host.keepers.values().filter(|keeper| !keeper.is_frozen && host.frozen_until <= Instant::now());
+        keepers.flat_map(|keeper| keeper.programs.keys().map(|name| (name.to_string(), keeper.terms[name]))).collect()
+    }
+
     /// Looks for a permit, a program or an address that two keepers have.
     fn check(&mut self) {
         let mut owners = BTreeMap::new();
@@ -172,6 +181,7 @@ impl Floor {
                         let program = Adder::new(node, self.traits, self.planted, self.rng.fork());
                         keeper.cell = Some((Arc::new(member::Member::new(program).into()), watch::Sender::new(())));
                     }
+                    keeper.terms.insert(member.name.clone(), self.starts);
                     keeper.programs.insert(member.name.clone(), (*member).clone());
                     (Input::Started(member.name), 300)
                 }
@@ -313,7 +323,7 @@ impl Machine for SimMachine {
         tokio::spawn(keep(self.clone(), seat.clone(), news.downgrade(), inbox));
         let mut floor = self.floor.lock();
         let core = Keeper::new(floor.hosts[self.node].clock.now());
-        let process = Process { core, news, programs: BTreeMap::new(), cell: None, is_frozen: true };
+        let process = Process { core, news, programs: BTreeMap::new(), terms: BTreeMap::new(), cell: None, is_frozen: true };
         if floor.hosts[self.node].keepers.insert(seat.clone(), process).is_some() {
             floor.violation.get_or_insert(format!("n{} has two keepers for {seat}", self.node + 1));
         }

@@ -2,6 +2,7 @@
 //!
 //! The same plan gives the same run, down to the last message. [`Report::trace`] is a hash of all messages.
 
+mod absences;
 mod bay;
 mod cells;
 mod checks;
@@ -11,6 +12,7 @@ pub mod costs;
 mod disks;
 pub mod driver;
 pub mod exact;
+mod jobs;
 mod keepers;
 pub mod lasting;
 pub mod linear;
@@ -27,6 +29,8 @@ pub mod snapshots;
 pub mod stack;
 pub mod stores;
 pub mod sweep;
+mod taps;
+mod terms;
 mod trim;
 #[cfg(test)]
 mod trips;
@@ -74,6 +78,8 @@ pub enum Mode {
     Troupes,
     /// The exact or the concurrent workload, beside snapshots and quotas. No snapshot may change, and no account may be wrong.
     Snapshots,
+    /// Nodes are cut off with unwritten changes and locks. They must keep exactly what no other node has used.
+    Absences,
 }
 
 /// A bug that is planted on purpose.
@@ -125,6 +131,28 @@ pub enum Planted {
     DoubledCalls,
     /// The image of a troupe's member lacks its state.
     HollowImages,
+    /// A node that returns asks what the others have used only before it takes its tokens.
+    EarlyQuestions,
+    /// It drops a used object, but keeps those that are tied to it.
+    IgnoredTies,
+    /// A read is no use.
+    FreeReads,
+    /// It believes that a node which has restarted has used nothing.
+    TrustedRestarts,
+    /// It believes the same of a node that is absent by now.
+    SkippedWitnesses,
+    /// It keeps its changes although a snapshot was taken.
+    IgnoredCuts,
+    /// It repeats a free that has survived its death.
+    RepeatedFrees,
+    /// An allocation is no use of its region.
+    UnnotedRegions,
+    /// Services do not mark their calls, so the changes of an ended term stay.
+    UnmarkedServices,
+    /// A node keeps its changes although its memory is from the past.
+    OldMemory,
+    /// It keeps a lock that another node has had.
+    ForgottenGrants,
 }
 
 impl Planted {
@@ -149,6 +177,10 @@ impl Planted {
             Planted::RestartingResyncs => Mode::Lasting,
             Planted::LongPermits | Planted::SurvivingKeepers | Planted::HastySuccessors => Mode::Services,
             Planted::DoubledCalls | Planted::HollowImages => Mode::Troupes,
+            Planted::UnmarkedServices => Mode::Services,
+            Planted::EarlyQuestions | Planted::IgnoredTies | Planted::FreeReads | Planted::IgnoredCuts => Mode::Absences,
+            Planted::TrustedRestarts | Planted::SkippedWitnesses | Planted::RepeatedFrees => Mode::Absences,
+            Planted::UnnotedRegions | Planted::OldMemory | Planted::ForgottenGrants => Mode::Absences,
             _ => mode,
         };
         let steps = match mode {
@@ -156,6 +188,7 @@ impl Planted {
             _ if self == Planted::EndlessLease => 120,
             Mode::Exact => 200,
             Mode::Troupes => 10,
+            Mode::Absences => 4,
             Mode::Concurrent | Mode::Linear | Mode::Lasting | Mode::Services | Mode::Stores | Mode::Snapshots => 60,
         };
         let pooled = self == Planted::FalsePromises || matches!(mode, Mode::Services | Mode::Troupes);
@@ -177,7 +210,7 @@ pub struct Plan {
     pub seed: u64,
     /// Number of nodes.
     pub nodes: usize,
-    /// Number of operations (exact), or of faults and pauses (concurrent).
+    /// Number of operations (exact), of absences, or of faults and pauses (concurrent).
     pub steps: usize,
     /// The faults to simulate.
     pub faults: Faults,
@@ -233,7 +266,8 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
             options.regions = options.regions.map(|regions| regions * world::POOL_FACTOR);
         }
         // One run in five begins beside a node of version 0.2.0.
-        let needs_new_nodes = matches!(plan.mode, Mode::Lasting | Mode::Stores | Mode::Troupes | Mode::Snapshots);
+        let needs_new_nodes =
+            matches!(plan.mode, Mode::Lasting | Mode::Stores | Mode::Troupes | Mode::Snapshots | Mode::Absences);
         if plan.seed % 5 == 4 && plan.planted.is_none() && !needs_new_nodes {
             options.level = cluster::config::Level::SHRINKING;
         }
@@ -245,6 +279,7 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
         let (trace, time) = (world.net.trace(), elapsed());
         // A failure also replays down to the last message. Its trace shows whether two failures are the same.
         result.map_err(|what| format!("{}\ntrace {trace:016x} after {time:?}", what.trim_end()))?;
+        world.taps.lock().count(&mut world.coverage);
         Ok(Report { trace, time, coverage: world.coverage.clone() })
     })
 }
@@ -275,6 +310,7 @@ async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
         Mode::Exact => exact::run(world, plan.seed, plan.steps, faults, None).await?,
         Mode::Concurrent => concurrent::run(world, plan.steps, faults, plan.planted == Some(Planted::NoFsync), None).await?,
         Mode::Snapshots => snapshots::run(world, plan.seed, plan.steps, faults).await?,
+        Mode::Absences => absences::run(world, plan.steps, faults).await?,
         Mode::Linear => linear::run(world, plan.steps, faults).await?,
         Mode::Lasting => lasting::run(world, faults).await?,
         // This run ends with a lost node, and the other modes check the layers below.

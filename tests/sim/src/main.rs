@@ -24,7 +24,7 @@ struct Args {
     /// Number of nodes.
     #[arg(long, default_value_t = 3)]
     nodes: usize,
-    /// Number of operations (exact), or of faults and pauses (concurrent).
+    /// Number of operations (exact), of absences, or of faults and pauses (concurrent).
     #[arg(long, default_value_t = 120)]
     steps: usize,
     /// The faults to simulate.
@@ -39,7 +39,7 @@ struct Args {
     /// Plant a bug.
     #[arg(long, value_enum)]
     plant: Option<Planted>,
-    /// Plant every bug in turn. Each must be found within some seeds.
+    /// Plant every bug in turn. Each must be found within some seeds. `--mode` selects those of one workload.
     #[arg(long)]
     planted: bool,
     /// Cut the power after every N-th message, write or flush of a short workload, on 1 to `--nodes` nodes, in each
@@ -159,6 +159,11 @@ fn soak(args: &Args, from: u64, to: u64) -> bool {
         println!("FAILED: {why}");
         return false;
     }
+    // A node that always drops everything breaks no rule of safety.
+    if args.mode == Some(Mode::Absences) && seeds > 1 && (count("changed file kept") == 0 || count("changed file dropped") == 0) {
+        println!("FAILED: the nodes that returned must have kept some changes, and dropped others");
+        return false;
+    }
     failed.is_empty()
 }
 
@@ -167,7 +172,7 @@ const PLANTED_SEEDS: u64 = 100;
 
 fn planted(args: &Args) -> bool {
     let mut all = true;
-    for bug in Planted::all().iter().copied() {
+    for bug in Planted::all().iter().copied().filter(|bug| args.mode.is_none_or(|mode| bug.plan(1, args.nodes).mode == mode)) {
         let begun = clock();
         let found = (1..=PLANTED_SEEDS).find_map(|seed| {
             let plan = Plan { planted: Some(bug), ..bug.plan(seed, args.nodes) };
@@ -198,7 +203,7 @@ fn sweep(args: &Args, every: u64) -> bool {
     for nodes in if args.after.is_some() { args.nodes } else { 1 }..=args.nodes {
         for before in args.before.map_or_else(|| Before::value_variants().to_vec(), |b| vec![b]) {
             // With fewer than three nodes, the cluster has no majority while one is down.
-            if nodes < 3 && matches!(before, Before::Down | Before::Resync) {
+            if nodes < 3 && matches!(before, Before::Down | Before::Resync | Before::Return) {
                 continue;
             }
             let mut try_one = |after: Option<u64>| match crash_guarded(args, seed, nodes, before, after) {

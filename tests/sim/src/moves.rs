@@ -53,6 +53,17 @@ impl World {
             && config.mirrors.values().all(|m| m.members.iter().any(is_there))
     }
 
+    /// Whether all nodes run, and none leaves. A node that is cut off now will find all its witnesses again.
+    pub(super) fn is_steady(&self) -> bool {
+        let stay = |config: Arc<Config>| config.nodes.len() == self.len() && config.nodes.values().all(|n| n.up && !n.leaving);
+        self.down().is_empty() && self.config().is_some_and(stay)
+    }
+
+    /// Whether the file system can grow by so much that no node needs the regions of an absent one.
+    pub(super) fn has_room(&self) -> bool {
+        self.config().is_some_and(|config| config.room_for(self.fs) >= self.len() as u64 * u64::from(mirror::REGION_BLOCKS))
+    }
+
     /// Whether the running nodes can decide.
     fn has_majority(&self) -> bool {
         let up: VecSet<NodeId> = self.up().into_iter().map(|node| self.id(node)).collect();

@@ -1,16 +1,15 @@
 //! The bugs that the simulator can plant between the layers.
+//!
+//! Excludes: those between the shared disk and what it calls (`taps`).
 
 use super::Planted;
 use cluster::config::{Applied, Command, Config, MemberState, PoolCommand, Step};
 use cluster::transport::{PathFault, Receipt};
 use cluster::{
-    BlockNo, BoxFuture, Channel, Cluster, DiskId, Epoch, Incarnation, Instant, Layer, Message, MirrorId, NodeId, PeerWatcher,
-    ProposeError, Receiver, Roll, Transport, VecMap, View, watch,
+    BoxFuture, Channel, Cluster, DiskId, Epoch, Incarnation, Instant, Layer, Message, NodeId, PeerWatcher, ProposeError,
+    Receiver, Roll, Transport, VecMap, View, watch,
 };
-use mirror::{BlockRead, MirrorError, Mirrors, RegionFree, Space, Tag, Version, WriteGroup};
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// Puts a bug between a node and its cluster, if the bug belongs there.
 pub(super) fn cluster(bug: Option<Planted>, inner: Arc<dyn Cluster>) -> Arc<dyn Cluster> {
@@ -69,11 +68,14 @@ impl Transport for Wire {
     }
 }
 
-/// Likewise between the shared disk and the mirrors.
-pub(super) fn between(bug: Option<Planted>) -> fn(Arc<dyn Mirrors>) -> Arc<dyn Mirrors> {
-    match bug {
-        Some(Planted::EarlyAck) => |mirrors| Arc::new(EarlyAck(mirrors)),
-        _ => |mirrors| mirrors,
+/// Likewise within the shared disk.
+pub(super) fn in_returns(bug: Option<Planted>) -> Option<sld::absence::Planted> {
+    match bug? {
+        Planted::EarlyQuestions => Some(sld::absence::Planted::AsksFirst),
+        Planted::IgnoredTies => Some(sld::absence::Planted::IgnoresTies),
+        Planted::FreeReads => Some(sld::absence::Planted::FreeReads),
+        Planted::IgnoredCuts => Some(sld::absence::Planted::IgnoresCuts),
+        _ => None,
     }
 }
 
@@ -183,53 +185,5 @@ impl Cluster for Wrapped {
     }
     fn transport(&self) -> Arc<dyn Transport> {
         self.inner.transport()
-    }
-}
-
-/// A planted bug: a write is acknowledged before it is durable.
-struct EarlyAck(Arc<dyn Mirrors>);
-
-impl Mirrors for EarlyAck {
-    fn submit_as(
-        &self,
-        writer: Option<cluster::Incarnation>,
-        mirror: MirrorId,
-        group: WriteGroup,
-    ) -> BoxFuture<'static, Result<Version, MirrorError>> {
-        let inner = self.0.submit_as(writer, mirror, group);
-        let clock = self.0.clock();
-        tokio::spawn(async move {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            let _ = inner.await;
-        });
-        Box::pin(async move { Ok(Version(clock.into())) })
-    }
-    fn refused(
-        &self,
-        mirror: MirrorId,
-        claims: Vec<mirror::Ownership>,
-    ) -> BoxFuture<'static, Result<BTreeSet<u32>, MirrorError>> {
-        self.0.refused(mirror, claims)
-    }
-    fn read(&self, blocks: Vec<BlockNo>) -> BoxFuture<'static, Result<Vec<BlockRead>, MirrorError>> {
-        self.0.read(blocks)
-    }
-    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'static, Result<Vec<(Tag, Version)>, MirrorError>> {
-        self.0.tags(first, count)
-    }
-    fn compare(&self, first: BlockNo, count: u32) -> BoxFuture<'static, Result<bool, MirrorError>> {
-        self.0.compare(first, count)
-    }
-    fn region_free(&self, mirror: MirrorId, region: u32) -> BoxFuture<'static, Result<RegionFree, MirrorError>> {
-        self.0.region_free(mirror, region)
-    }
-    fn space(&self, mirror: MirrorId) -> BoxFuture<'static, Result<Space, MirrorError>> {
-        self.0.space(mirror)
-    }
-    fn witness(&self, seen: u64) -> u64 {
-        self.0.witness(seen)
-    }
-    fn clock(&self) -> u64 {
-        self.0.clock()
     }
 }

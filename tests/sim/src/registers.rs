@@ -7,9 +7,15 @@
 //! - the last version that another node has read, because it was on the disks by then
 //! - the last version whose `write` has returned, if the writer's node cannot have lost anything since
 //!
+//! A node that is cut off loses nothing, unless another node uses the register or the run gives it a reason to drop everything.
+//!
+//! If another node reads less than what the writer has written, it has *missed* the versions in between. No read may ever return
+//! one of them, and the writer's next fsync must fail.
+//!
 //! Excludes: the reads and writes (`concurrent`), and faults (`world`).
 
 use oracle::op::pattern;
+use std::collections::BTreeSet;
 
 /// The version of a register's contents. Version 0 is the empty file.
 pub type Version = u64;
@@ -31,6 +37,13 @@ pub struct Register {
     pub handed_over: Version,
     /// How many times the writer's node may have lost something.
     pub losses: u64,
+    /// Whether the node may still lose the next versions.
+    pub is_doubtful: bool,
+    /// The newest version whose write has returned.
+    returned: Version,
+    missed: BTreeSet<Version>,
+    /// The writer has heard of all losses up to this version, or has ended.
+    told: Version,
 }
 
 /// The state of a register when a read began.
@@ -38,6 +51,15 @@ pub struct Register {
 pub struct Before {
     floor: Version,
     losses: u64,
+    returned: Version,
+}
+
+impl Before {
+    /// The read may have followed an old name before a return, and have opened its file afterwards. It then proves nothing missed.
+    #[must_use]
+    pub fn by_old_name(self) -> Before {
+        Before { returned: 0, ..self }
+    }
 }
 
 impl Register {
@@ -69,6 +91,20 @@ impl Register {
     pub fn lose(&mut self) {
         self.written = 0;
         self.losses += 1;
+        self.is_doubtful = true;
+    }
+
+    /// An fsync has failed, or the writer has ended.
+    pub fn tell(&mut self) {
+        self.told = self.begun;
+    }
+
+    /// Checks that an fsync may succeed. The error describes the problem.
+    pub fn judge_fsync(&self) -> Result<(), String> {
+        let untold = self.missed.last().filter(|missed| **missed > self.told);
+        untold.map_or(Ok(()), |missed| {
+            Err(format!("register {}: fsync succeeds, but a read has missed version {missed}", self.number))
+        })
     }
 
     /// The write of the next version begins.
@@ -79,7 +115,8 @@ impl Register {
 
     /// A write has returned. `losses` is the value when the write began.
     pub fn wrote(&mut self, version: Version, losses: u64) {
-        if losses == self.losses {
+        self.returned = self.returned.max(version);
+        if losses == self.losses && !self.is_doubtful {
             self.written = self.written.max(version);
         }
     }
@@ -87,7 +124,7 @@ impl Register {
     /// A read begins.
     #[must_use]
     pub fn before(&self) -> Before {
-        Before { floor: self.floor(), losses: self.losses }
+        Before { floor: self.floor(), losses: self.losses, returned: self.returned }
     }
 
     /// Checks the result of a read. The error describes the problem.
@@ -103,7 +140,11 @@ impl Register {
         if version < floor {
             return Err(format!("register {}: read version {version} after version {floor} was there: {self:?}", self.number));
         }
+        if self.missed.contains(&version) {
+            return Err(format!("register {}: read version {version}, which an earlier read has missed", self.number));
+        }
         if !by_writer {
+            self.missed.extend(version + 1..=before.returned);
             self.handed_over = self.handed_over.max(version);
         }
         Ok(version)
@@ -164,7 +205,12 @@ mod tests {
         r.lose();
         assert_eq!(r.judge(before, &of(1), true), Ok(1));
         assert!(r.judge(before, &[], true).is_err(), "the synced version is lost");
+        assert_eq!(r.judge_fsync(), Ok(()));
         assert_eq!(r.judge(r.before(), &of(2), false), Ok(2));
+        assert!(r.judge(r.before(), &of(3), true).unwrap_err().contains("has missed"));
+        assert!(r.judge_fsync().is_err(), "the writer must hear of it");
+        r.tell();
+        assert_eq!(r.judge_fsync(), Ok(()));
         assert!(r.judge(r.before(), &of(1), false).is_err(), "went back after another node had seen it");
     }
 }

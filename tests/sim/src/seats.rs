@@ -5,9 +5,11 @@
 //! - After the faults, each service runs exactly once, and `status` on each node names its place.
 //! - The same holds soon after one node has failed for good.
 //! - A restart of each daemon starts no program.
+//! - No write of an ended term appears, and the other programs of its node keep their changes (`terms`).
 
 use super::Planted;
 use super::keepers::{Floor, SimMachine};
+use super::terms::Terms;
 use super::world::World;
 use cluster::Layer;
 use cluster::Timing;
@@ -102,10 +104,14 @@ impl<'a> Run<'a> {
     }
 
     async fn all(&mut self, steps: usize, has_faults: bool) -> Result<(), String> {
+        let terms = Terms::new(self.world, self.floor.clone()).await?;
+        let writers = terms.clone();
+        self.on_attach = Box::new(move |node, _| writers.start(node));
         self.attach_all();
         self.order(0, apply(FILES[0])).await?;
         self.disturb(steps, has_faults, Run::administer).await?;
         self.calm_down().await?;
+        terms.end(self.world).await?;
         let starts = self.floor.lock().starts;
         for node in 0..self.world.len() {
             self.restart(node, true).await?;

@@ -61,20 +61,20 @@ pub async fn run(world: &mut World, seed: u64, steps: usize, faults: bool) -> Re
     within("the last check of the space", check_space(world, faults)).await?
 }
 
-async fn within<T>(what: &str, work: impl Future<Output = T>) -> Result<T, String> {
+pub(super) async fn within<T>(what: &str, work: impl Future<Output = T>) -> Result<T, String> {
     timeout(PATIENCE, work).await.map_err(|_| format!("no progress: {what} does not finish"))
 }
 
 /// Opens a snapshot without any cached blocks.
-async fn open(fs: &FileSystem, snapshot: &Snapshot) -> fs::Result<FileSystem> {
+pub(super) async fn open(fs: &FileSystem, snapshot: &Snapshot) -> fs::Result<FileSystem> {
     FileSystem::mount(Arc::new(Frozen::new(Arc::new(AsOf::new(fs.shared_disk(), snapshot)))), Arc::new(Time::default)).await
 }
 
-async fn take(node: &Arc<Node>, rng: &mut Rng) -> Result<Snapshot, String> {
-    node.take_snapshot(FS_NAME, format!("s{}", rng.next_u64()), Origin::Manual, None).await.map_err(|e| e.message)
+pub(super) async fn take(node: Arc<Node>, number: u64) -> Result<Snapshot, String> {
+    node.take_snapshot(FS_NAME, format!("s{number}"), Origin::Manual, None).await.map_err(|e| e.message)
 }
 
-async fn delete(node: &Node, numbers: impl IntoIterator<Item = Cut>) -> Result<(), String> {
+pub(super) async fn delete(node: &Node, numbers: impl IntoIterator<Item = Cut>) -> Result<(), String> {
     let (id, _) = node.filesystem(FS_NAME).await.map_err(|e| e.message)?;
     node.delete_snapshots(id, numbers.into_iter().collect()).await.map_err(|e| e.message)
 }
@@ -85,6 +85,8 @@ pub struct Album {
     all: Vec<(Snapshot, Oracle, Comparer)>,
     /// Whether no fault can excuse a failed command.
     is_strict: bool,
+    /// The directory that the oracle knows, if that is not the root.
+    pub(super) top: Option<&'static str>,
 }
 
 impl Album {
@@ -102,13 +104,32 @@ impl Album {
                 world.cover("snapshot deleted");
                 within("a deletion", delete(&node, [self.all.remove(which).0.number])).await?
             }
-            0 | 1 => within("a cut", take(&node, &mut world.rng)).await?.map(|snapshot| {
-                world.cover("snapshot taken");
-                self.all.push((snapshot, oracle.clone(), comparer.clone()));
-            }),
+            0 | 1 => {
+                let taken = within("a cut", take(node, world.rng.next_u64())).await?;
+                return self.add(world, taken, oracle, comparer);
+            }
             2 if which < self.all.len() => return self.check(world, on, which).await,
             _ => Ok(()),
         };
+        self.excuse(world, done)
+    }
+
+    /// Records the result of a cut.
+    pub(super) fn add(
+        &mut self,
+        world: &mut World,
+        taken: Result<Snapshot, String>,
+        oracle: &Oracle,
+        comparer: &Comparer,
+    ) -> Result<(), String> {
+        let added = taken.map(|snapshot| {
+            world.cover("snapshot taken");
+            self.all.push((snapshot, oracle.clone(), comparer.clone()));
+        });
+        self.excuse(world, added)
+    }
+
+    fn excuse(&self, world: &mut World, done: Result<(), String>) -> Result<(), String> {
         done.inspect_err(|_| world.cover("snapshot refused")).or_else(|why| if self.is_strict { Err(why) } else { Ok(()) })
     }
 
@@ -116,7 +137,8 @@ impl Album {
         let (fs, (snapshot, mut oracle, mut comparer)) = (world.fs(on).ok_or("the node is down")?, self.all[which].clone());
         world.cover("snapshot read");
         let compared = async {
-            let mut driver = NodeDriver::new(vec![Some(open(&fs, &snapshot).await.map_err(|e| e.to_string())?.into())]);
+            let mut driver =
+                NodeDriver::new(vec![Some(open(&fs, &snapshot).await.map_err(|e| e.to_string())?.into())]).below(self.top);
             compare_trees(&mut driver, 0, &mut oracle, &mut comparer).await
         };
         within("a read of a snapshot", compared).await?.map_err(|e| format!("snapshot {:?} on n{}: {e}", snapshot.number, on + 1))
@@ -216,7 +238,9 @@ impl Gallery {
     async fn add(&self, shared: &Shared, node: &Arc<Node>, fs: &FileSystem, rng: &mut Rng) -> Result<(), String> {
         let registers = || Vec::from_iter(shared.registers.iter().map(|register| register.lock().clone()));
         let before = registers();
-        let Ok(snapshot) = take(node, rng).await.inspect_err(|_| shared.count("snapshot refused")) else { return Ok(()) };
+        let Ok(snapshot) = take(node.clone(), rng.next_u64()).await.inspect_err(|_| shared.count("snapshot refused")) else {
+            return Ok(());
+        };
         let after = registers();
         let Some(files) = read(fs, &snapshot).await? else { return Ok(()) };
         for (which, (mut before, mut after)) in before.into_iter().zip(after).enumerate() {

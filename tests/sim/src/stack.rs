@@ -2,6 +2,7 @@
 
 use super::bay::{self, Bay};
 use super::machine::SimHost;
+use super::taps::{Tap, Taps};
 use super::world::{FS_NAME, PATIENCE};
 use super::{Planted, planted};
 use cluster::{Cluster, Config};
@@ -9,7 +10,8 @@ use consensus::shell::driver::ClusterNode;
 use fs::FileSystem;
 use mirror::Mirror;
 use node::{Node, Parts, Upkeep};
-use sld::PulsarDisk;
+use parking_lot::Mutex;
+use sld::{Disk, PulsarDisk};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -42,6 +44,7 @@ pub(super) struct StackOptions {
     pub bay: Arc<Bay>,
     pub host: Arc<SimHost>,
     pub planted: Option<Planted>,
+    pub taps: Arc<Mutex<Taps>>,
     /// Whether the node has the daemon's default settings. Otherwise its caches are small, so that they overflow.
     pub has_defaults: bool,
     pub bequest: sld::Bequest,
@@ -53,7 +56,7 @@ impl Stack {
     /// # Errors
     /// If it does not start.
     pub(super) async fn start(options: StackOptions) -> Result<Stack, String> {
-        let StackOptions { cluster, newest, bay, host, planted, has_defaults, bequest } = options;
+        let StackOptions { cluster, newest, bay, host, planted, taps, has_defaults, bequest } = options;
         let (is_alive, mut devices) = (Arc::new(AtomicBool::new(true)), Vec::new());
         for device in bay.all().into_iter().filter(|device| !newest.retired.contains(&device.uuid)) {
             if device.id(&newest).is_none_or(|id| newest.node_of(id) == Some(cluster.local())) {
@@ -62,14 +65,15 @@ impl Stack {
         }
         let (weak, name) = (Arc::downgrade(&cluster), cluster.local().to_string());
         let small = sld::Options { cache_bytes: 1 << 20, dirty_bytes: 512 << 10, tokens: 500, ..sld::Options::default() };
+        let sizes = if has_defaults { node::cache_of(512 << 20) } else { small };
         let parts = Parts {
+            between: Box::new(Tap { me: cluster.local(), view: cluster.view(), planted, taps }),
             cluster: planted::cluster(planted, cluster),
             deciders: Arc::new(move || weak.upgrade().map(|cluster| (cluster.leader(), cluster.quorums())).unwrap_or_default()),
             host,
             devices,
             mirror_options: bay::options(),
-            sld_options: if has_defaults { node::cache_of(512 << 20) } else { small },
-            between: planted::between(planted),
+            sld_options: sld::Options { planted: planted::in_returns(planted), ..sizes },
             inherited: (bequest, Vec::new()),
         };
         let node = Node::start(parts).await.map_err(|e| e.message)?;
@@ -109,6 +113,11 @@ impl Stack {
     #[must_use]
     pub fn fs(&self) -> Option<Arc<FileSystem>> {
         self.fs.clone()
+    }
+
+    /// Whether programs get tokens. They get none without a lease, and none before the node's return has ended.
+    pub(super) fn serves(&self) -> bool {
+        self.fs.as_ref().and_then(|_| disk_of(&self.node)).is_none_or(|disk| disk.try_acquire(&[]).is_some())
     }
 
     /// The mirror layer.

@@ -23,6 +23,8 @@ pub enum Before {
     Resync,
     /// All nodes have lost power during the work, and recover.
     Recovery,
+    /// A node was cut off during its work, and returns with unwritten changes. The others have used some of them.
+    Return,
 }
 
 /// The time after which the decisive part ends in any case.
@@ -37,7 +39,7 @@ const FIRST_MAX: u64 = 300;
 pub async fn run(world: &mut World, before: Before, after: Option<u64>, no_fsync: bool) -> Result<u64, String> {
     let nodes = world.len();
     let shared = Arc::new(Shared::new(nodes, no_fsync));
-    let mut programs = Programs::new(shared.clone(), nodes);
+    let mut programs = Programs::new(shared.clone(), world);
     prepare(world, &programs).await?;
     work(world, &mut programs).await?;
     let victim = world.rng.below(nodes as u64) as usize;
@@ -64,6 +66,24 @@ pub async fn run(world: &mut World, before: Before, after: Option<u64>, no_fsync
                     started = world.start(victim) => started?,
                     () = closed(&gate) => {}
                 }
+            }
+        }
+        Before::Return => {
+            programs.start_scripts(world, victim);
+            tokio::time::sleep(Duration::from_millis(world.rng.below(40))).await;
+            shared.depart(victim, false);
+            world.isolate(victim);
+            world.declared_dead(victim).await?;
+            programs.read_one(world, (victim + 1) % nodes, victim).await?;
+            world.heal();
+            world.until("the node is a member again", |w| w.config().is_some_and(|config| config.up().len() == nodes)).await?;
+            begun = gate.passed();
+            gate.close_after(after.unwrap_or(u64::MAX));
+            let fs = world.fs(victim).ok_or("no file system")?;
+            tokio::select! {
+                biased;
+                () = closed(&gate) => {}
+                synced = tokio::time::timeout(LONGEST, fs.sync()) => drop(synced.map_err(|_| "the return does not end")?),
             }
         }
         Before::Recovery => {

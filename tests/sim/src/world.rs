@@ -11,6 +11,7 @@ use super::bay::{Bay, CLUSTER, Device};
 use super::clocks::{LeaseClock, WallClock};
 use super::machine::SimHost;
 use super::stack::{Stack, StackOptions};
+use super::taps::Taps;
 use cluster::Timing;
 use cluster::config::{Applied, Command, Level, MemberState};
 use cluster::roll::Roll;
@@ -27,6 +28,7 @@ use mirror::format::read_label;
 use mirror::testing::{DiskOptions, Fault, SimDisk};
 use node::Notice;
 use node::admin::Space;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -116,6 +118,7 @@ pub struct World {
     pub(super) nodes: Vec<Machine>,
     pub(super) fs: FsId,
     pub(super) planted: Option<Planted>,
+    pub(super) taps: Arc<Mutex<Taps>>,
     has_defaults: bool,
     disk_blocks: u64,
     disk: DiskOptions,
@@ -150,6 +153,7 @@ impl World {
             nodes: Vec::new(),
             fs: FsId(1),
             planted: options.planted,
+            taps: Arc::default(),
             has_defaults: options.has_defaults,
             disk_blocks: options.disk_blocks,
             disk: options.disk.clone(),
@@ -243,6 +247,7 @@ impl World {
             bay: bay.clone(),
             host: host.clone(),
             planted,
+            taps: self.taps.clone(),
             has_defaults,
             bequest: std::mem::take(bequest),
         };
@@ -580,6 +585,17 @@ impl World {
         tracing::info!("fault: isolate n{}", node + 1);
         let others: Vec<_> = self.nodes.iter().map(|n| n.id).collect();
         self.net.isolate(self.id(node), others);
+    }
+
+    /// Waits until the others have declared a node dead.
+    pub(super) async fn declared_dead(&self, node: usize) -> Result<(), String> {
+        self.until("a node is declared dead", |w| w.config().is_some_and(|config| !config.up().contains(&w.id(node)))).await
+    }
+
+    /// Like `settled`, and waits until each node that was absent has kept or dropped its changes.
+    pub(super) async fn returned(&mut self) -> Result<(), String> {
+        self.settled().await?;
+        self.until("all returns have ended", |w| (0..w.len()).filter_map(|node| w.stack(node)).all(Stack::serves)).await
     }
 
     /// Cuts one direction between two nodes.
