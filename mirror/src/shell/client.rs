@@ -175,7 +175,8 @@ impl Client {
     pub(crate) fn view_changed(&self, view: &View) {
         let facts = facts(view);
         self.step(|core, out| {
-            if let Some(writer) = core.writer().filter(|writer| facts.writer != Some(*writer)) {
+            // The core forgets the groups of a former incarnation and of a deleted mirror, but the peers do not.
+            if let Some(writer) = core.writer() {
                 core.completed().for_each(|(mirror, groups)| self.server.completions.lock().note(writer, mirror, groups));
             }
             core.view(facts, out);

@@ -644,3 +644,19 @@ async fn copies_move_before_their_disk_leaves() {
     assert!(copy.iter().all(Option::is_some));
     assert_eq!((read(&a, 0).await, read(&a, 7).await, read(&a, 14).await, read(&a, 15).await), (100, 101, 6, 8));
 }
+
+#[tokio::test(start_paused = true)]
+async fn writers_remember_groups_of_deleted_mirrors() {
+    let world = World::new(32, 3, 2).await;
+    for n in 1..=3 {
+        world.at(n).submit(M, group(vec![write(n, 1)])).await.unwrap();
+        world.at(n).submit(M, group(vec![write(n, 2)])).await.unwrap();
+    }
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    world.group.apply(&cluster::Command::FsDelete { fs: cluster::FsId(1) });
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    for n in 1..=3 {
+        let own = Vec::from_iter(world.at(n).completions(NodeId(n)).iter().map(|done| (done.mirror, done.groups)));
+        assert_eq!(own, [(M, 2)], "node {n} would take its memory for an old one");
+    }
+}
