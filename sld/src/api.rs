@@ -284,6 +284,12 @@ pub trait Upcalls: Send + Sync + 'static {
     /// A commit has changed these objects. The disk calls this from `commit`, and holds its lock.
     fn committed(&self, _objects: &[ObjectId], _mark: CommitMark, _call: Option<&dyn Any>) {}
 
+    /// Whether a program would miss the unsaved changes of an object. If not, they are only upkeep, or the clean-up after durable
+    /// calls, and a node that returns drops them without a report. The disk holds its lock.
+    fn is_missed(&self, _object: ObjectId) -> bool {
+        true
+    }
+
     /// The disk drops the unsaved changes of these objects. It holds its lock, and calls `unsaved` and `lost` afterwards.
     fn undone(&self, _objects: &[ObjectId]) {}
 }

@@ -117,6 +117,11 @@ impl Pending {
         saved.iter().for_each(|change| self.remove(change));
     }
 
+    /// Whether a call that is not durable has changed an inode.
+    pub(crate) fn has_changed(&self, ino: Ino) -> bool {
+        self.facts.contains_key(&Fact::Unsaved { ino: ino.0 })
+    }
+
     /// The facts that hold if an inode loses its changes.
     pub(crate) fn facts(&self, ino: Ino) -> impl Iterator<Item = Fact> {
         self.of(ino).flat_map(|(change, _)| change.facts())

@@ -44,6 +44,10 @@ impl Upcalls for Mounts {
         }
     }
 
+    fn is_missed(&self, object: ObjectId) -> bool {
+        inodes(&[object]).all(|ino| self.pending.lock().has_changed(ino))
+    }
+
     fn undone(&self, objects: &[ObjectId]) {
         let peers = self.peers.except(None);
         let mut pending = self.pending.lock();

@@ -6,7 +6,7 @@
 //!
 //! Excludes: the decision (`returning`).
 
-use super::disk::DiskShared;
+use super::disk::{DiskShared, State};
 use super::fetch::disk_error;
 use super::node::LEASE_POLL;
 use crate::api::{DiskError, FlushTarget, ObjectId};
@@ -80,6 +80,14 @@ impl DiskShared {
         state.wb.sets(&|blocks| state.allocator.has_pending(blocks))
     }
 
+    /// The objects whose unsaved changes a caller would miss. The file system does not watch the services inside the daemon.
+    pub(super) fn missed(&self, state: &State) -> BTreeSet<ObjectId> {
+        let is_missed = |object: &ObjectId| {
+            state.wb.is_of_service(*object) || self.upcalls.get().is_none_or(|upcalls| upcalls.is_missed(*object))
+        };
+        state.wb.dirty_objects().into_iter().filter(is_missed).collect()
+    }
+
     /// Prepares to keep some sets: asks the disks which of their groups have survived. Calls `step` after each request.
     pub(super) async fn probe(&self, objects: BTreeSet<ObjectId>, step: &(dyn Fn() + Sync)) -> Result<Kept, DiskError> {
         while self.state.lock().writing > 0 {
@@ -105,7 +113,8 @@ impl DiskShared {
         if state.generation != generation || state.parked.take().is_none() {
             return;
         }
-        let dropped = state.wb.keep_only(&kept.objects);
+        let missed = self.missed(&state);
+        let dropped = state.wb.keep_only(&kept.objects, &missed);
         dropped.blocks.into_iter().for_each(|blocks| state.allocator.abandon(blocks));
         let broken = Vec::from_iter(dropped.broken.iter().filter_map(|flush| state.flushes.remove(flush)));
         state.broken.extend(broken);
@@ -114,7 +123,7 @@ impl DiskShared {
         if !dropped.lost.is_empty() {
             tracing::error!(fs = %self.fs, blocks = dropped.lost.len(), "this node was cut off, and has lost unwritten data");
         }
-        settled.saved.extend(dropped.lost.iter().map(|(_, object)| *object).collect::<BTreeSet<_>>());
+        settled.saved.extend(dropped.unsaved);
         settled.lost.extend(dropped.lost);
         settled.flushed.extend(dropped.flushed);
         self.settle(state, settled);

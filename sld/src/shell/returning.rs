@@ -323,7 +323,7 @@ impl Returning<'_> {
         let (nothing, disks, mut report, mut losers) = (Kept::default(), self.node.disks(), Return::default(), BTreeSet::new());
         let kept_by = |disk: &DiskShared| proof.changes.get(&disk.fs).unwrap_or(&nothing);
         for disk in disks.iter().filter(|disk| disk.state.lock().parked.is_some()) {
-            let unsaved = disk.state.lock().wb.dirty_objects();
+            let unsaved = disk.missed(&disk.state.lock());
             let (kept, dropped): (Vec<_>, Vec<_>) =
                 unsaved.into_iter().partition(|object| kept_by(disk).objects.contains(object));
             report.kept += kept.len();

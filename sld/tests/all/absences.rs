@@ -166,6 +166,22 @@ async fn only_the_used_file_loses_its_changes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn dropped_clean_up_is_no_loss() {
+    let scene = Scene::new(11).await;
+    let (disk, [file]) = (scene.world.disk(1), scene.files().await);
+    scene.world.n(1).told.unmissed.lock().push(inode(file));
+    assert_eq!(scene.lock(1, file, 1, Wait::No).await, LockAnswer::Done);
+    change(&disk, file, 7).await;
+    scene.depart().await;
+    let flush = tokio::spawn(async move { disk.flush(&[FlushTarget::Object(inode(file))]).await });
+    read(&scene.world.disk(2), file).await;
+    assert_eq!(scene.come_back().await, Return { kept_locks: 1, ..Return::default() });
+    assert_eq!([flush.await.unwrap(), scene.world.disk(1).flush(&[FlushTarget::All]).await], [Ok(()), Ok(())]);
+    assert!(scene.world.n(1).told.lost.lock().is_empty() && scene.lost_locks.lock().is_empty());
+    assert_eq!(scene.numbers([file]).await, [0]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn tied_files_go_together_in_both_directions() {
     for used in 0..3 {
         let scene = Scene::new(2).await;

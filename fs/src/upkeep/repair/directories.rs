@@ -141,7 +141,7 @@ impl FileSystem {
     /// # Errors
     /// Those of the disk if it stops working altogether. Then a second repair continues.
     pub(super) async fn restore_names(&self, dirs: &BTreeSet<Ino>, names: &LostNames) -> Result<u64> {
-        let mut restored = 0;
+        let (mut restored, life) = (0, self.disk().life());
         for (record, ino, name) in names {
             match self.restore_name(*ino, *record, name).await {
                 Ok(true) => restored += 1,
@@ -152,6 +152,10 @@ impl FileSystem {
         }
         // Clear the flag only after the names are durable.
         self.disk().flush_quietly(&[FlushTarget::All]).await?;
+        // No program misses the work of a repair, so its loss causes no error.
+        if self.disk().life() != life {
+            return Err(DiskError::Lost.into());
+        }
         for dir in dirs {
             let mut work = self.begin_for(Duty::Repair, &mut Locks::new([(dir.object(), Mode::Exclusive)])).await?;
             match work.load_dir(*dir).await {

@@ -37,6 +37,8 @@ impl TiedSet {
 pub struct Dropped {
     /// The blocks that programs will miss, each with its object.
     pub lost: Vec<(BlockNo, ObjectId)>,
+    /// The objects that had unsaved changes.
+    pub unsaved: Vec<ObjectId>,
     /// All blocks that the versions would have written or freed.
     pub blocks: Vec<Extent>,
     /// The flushes that have waited for a lost block.
@@ -64,7 +66,7 @@ impl WriteBack {
             if frees_inode || own.is_some_and(|own| own.freed.is_some()) {
                 set.frees_in.extend(region_of_object(v.object));
             }
-            set.is_of_service |= own.is_some_and(|own| own.is_of_service);
+            set.is_of_service |= self.is_of_service(v.object);
         }
         sets.into_values().collect()
     }
@@ -75,11 +77,17 @@ impl WriteBack {
         sent.filter_map(|id| self.versions.get(id)).filter(|v| objects.contains(&v.object)).map(|v| v.extent()).collect()
     }
 
-    /// Drops the versions of all objects but these, which must be whole sets. The caller must then call `resume`.
-    pub fn keep_only(&mut self, kept: &BTreeSet<ObjectId>) -> Dropped {
+    /// Whether a service has changed an object since it was last clean.
+    pub fn is_of_service(&self, object: ObjectId) -> bool {
+        self.objects.get(&object).is_some_and(|own| own.is_of_service)
+    }
+
+    /// Drops the versions of all objects but the `kept` ones, which must be whole sets. Only the `missed` ones count as lost. The
+    /// caller must then call `resume`.
+    pub fn keep_only(&mut self, kept: &BTreeSet<ObjectId>, missed: &BTreeSet<ObjectId>) -> Dropped {
         let (mut dropped, mut lost, mut ids) = (Dropped::default(), BTreeMap::new(), Vec::new());
         for (id, v) in self.versions.iter().filter(|(_, v)| !kept.contains(&v.object)) {
-            if self.is_unsaved(v.object) {
+            if missed.contains(&v.object) {
                 lost.insert(v.block, v.object);
                 dropped.broken.extend(&v.flushes);
             }
@@ -91,7 +99,7 @@ impl WriteBack {
             self.remove(id, &mut settled);
         }
         dropped.blocks.extend(settled.freed.into_iter().map(|(start, _)| Extent { start, len: 1 }));
-        Dropped { lost: lost.into_iter().collect(), flushed: settled.flushed, ..dropped }
+        Dropped { lost: lost.into_iter().collect(), flushed: settled.flushed, unsaved: settled.saved, ..dropped }
     }
 
     /// Settles the versions that the disks have got, and returns the rest of each group under a new ticket. The caller must submit

@@ -24,6 +24,8 @@ pub(crate) struct Told {
     pub(crate) revoked: Mutex<Vec<(ObjectId, Option<Mode>)>>,
     pub(crate) resets: Mutex<u32>,
     pub(crate) lost: Mutex<Vec<ObjectId>>,
+    /// No program would miss the changes of these objects.
+    pub(crate) unmissed: Mutex<Vec<ObjectId>>,
 }
 
 impl Upcalls for Told {
@@ -36,6 +38,9 @@ impl Upcalls for Told {
     }
     fn lost(&self, objects: &[ObjectId]) {
         self.lost.lock().extend_from_slice(objects);
+    }
+    fn is_missed(&self, object: ObjectId) -> bool {
+        !self.unmissed.lock().contains(&object)
     }
 }
 
