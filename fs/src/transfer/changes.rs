@@ -343,9 +343,11 @@ impl<'a> Pair<'a> {
 
     /// The records of the blocks that an inode has overwritten or freed between the two cuts.
     async fn records(&self, ino: Ino) -> Result<Vec<Record>> {
-        let (mut records, mut next, source) = (Vec::new(), Some(0), Source::disk(self.live.disk()));
+        // Both cuts have flushed these records, so an absent node has none of them.
+        let live = self.live.for_look_up();
+        let (mut records, mut next, source) = (Vec::new(), Some(0), Source::disk(live.disk()));
         while let Some(from) = next {
-            let _tokens = self.live.tokens(&[(ino.object(), Mode::Shared)]).await?;
+            let _tokens = live.tokens(&[(ino.object(), Mode::Shared)]).await?;
             let Some(history) = History::of(source, &load_even_removed(source, ino).await?).await? else { break };
             let some = history.records(source, from, 16 * PORTION).await?;
             next = some.last().filter(|_| some.len() == 16 * PORTION).and_then(|(key, _)| key.checked_add(1));

@@ -24,10 +24,15 @@ fn look_ups_and_snapshots_cost_nothing() {
     let (near, far) = (cluster.mount(1), cluster.mount(2));
     sh(&far, "mkdir own other; touch own/log own/lock; sync -f .");
     pulsar(&cluster, 1, &["quota", "set", &near.display().to_string(), "--size", "100M"]);
+    for (snapshot, size) in [("first", "8K"), ("second", "16K")] {
+        sh(&far, &format!("head -c {size} /dev/urandom >own/log"));
+        pulsar(&cluster, 1, &["snapshot", "create", "dev", snapshot]);
+    }
     let mut holder = Worker::start(Path::new(env!("CARGO_BIN_EXE_locks")), &[&far.join("own/lock")]);
     assert_eq!(holder.ask("flock 0 ex"), ok());
     sh(cluster.dir(), &format!("printf unwritten >n2/own/log; printf unwritten >n2/new; kill -STOP {}", daemon(&cluster, 2)));
     sh(&near, "stat own/log; ls -l own; df .; echo more >other/file; sync other/file");
+    pulsar(&cluster, 1, &["snapshot", "diff", "dev", "first", "second"]);
     std::thread::scope(|scope| {
         let snapshot = scope.spawn(|| pulsar(&cluster, 1, &["snapshot", "create", "dev", "during"]));
         std::thread::sleep(std::time::Duration::from_secs(1));
@@ -40,6 +45,31 @@ fn look_ups_and_snapshots_cost_nothing() {
     assert_eq!([rival.ask("flock 0 ex"), holder.ask("write 0 mine")], [Err(libc::EAGAIN), ok()]);
     let told = wait_events(&cluster, "has kept").concat();
     assert!(told.contains("the locks on 1 file") && !told.contains("lost"), "{told}");
+}
+
+/// Leaves only the clean-up of durable calls unwritten, and freezes the daemon whose id it gets.
+const CAREFUL_WRITER: &str = "
+import os, signal, sys
+file = os.open('spool/tmp/new', os.O_WRONLY | os.O_CREAT); os.write(file, b'new'); os.fsync(file)
+os.rename('spool/tmp/new', 'spool/old'); os.fsync(file)
+os.closerange(3, 99); os.kill(int(sys.argv[1]), signal.SIGSTOP)
+";
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_conflict_spares_calls_with_their_fsync() {
+    let cluster = RealCluster::up(&Options::default());
+    let (near, far) = (cluster.mount(1), cluster.mount(2));
+    sh(&far, "mkdir -p spool/tmp; echo old >spool/old; sync -f .");
+    fs::write(cluster.dir().join("writer.py"), CAREFUL_WRITER).expect("the write succeeds");
+    // The reader uses the replaced file, whose removal is a lazy step.
+    let line = format!("exec 3<n1/spool/old; (cd n2; python3 ../writer.py {}); cat <&3", daemon(&cluster, 2));
+    assert_eq!(sh(cluster.dir(), &line), "old\n");
+    assert_eq!(sh(&near, "ls spool/tmp; cat spool/old; touch spool/other"), "new");
+    cluster.verb("resume", &[2]);
+    sh(&far, "sync spool spool/tmp spool/old; sync -f .");
+    let told = pulsar(&cluster, 2, &["events"]);
+    assert!(!told.contains("is lost"), "{told}");
 }
 
 #[test]
