@@ -491,6 +491,11 @@ pub trait Disk: Any + Send + Sync {
         0
     }
 
+    /// Whether an object may have lost data since [`Disk::loss_count`] has returned this number.
+    fn has_lost_since(&self, _object: ObjectId, count: u64) -> bool {
+        self.loss_count() != count
+    }
+
     /// Remembers a loss that the previous daemon knew, and has not reported. It causes no [`Upcalls::lost`].
     fn restore_loss(&self, _object: ObjectId) {}
 

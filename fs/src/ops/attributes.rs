@@ -96,7 +96,7 @@ impl FileSystem {
         permit: Permit<'a>,
     ) -> BoxFuture<'a, Result<Attributes>> {
         Box::pin(async move {
-            let parts = Parts::new(self.disk(), terms);
+            let parts = Parts::new(self.disk(), ino, terms);
             let terms = Terms { allowed: &|| parts.allowed(), ..terms };
             if let Some(size) = set.size {
                 let terms = if set.kill { Terms { kill: true, is_privileged: &|| false, ..terms } } else { terms };

@@ -775,6 +775,10 @@ impl Disk for PulsarDisk {
         self.shared.state.lock().losses.count()
     }
 
+    fn has_lost_since(&self, object: ObjectId, count: u64) -> bool {
+        self.shared.state.lock().losses.has_since(object, count)
+    }
+
     fn restore_loss(&self, object: ObjectId) {
         self.shared.state.lock().losses.restore_inode(object);
     }

@@ -19,13 +19,20 @@ pub(super) struct Losses {
     objects: BTreeMap<ObjectId, u64>,
     blocks: BTreeMap<BlockNo, ObjectId>,
     last: u64,
+    /// The objects of the newest loss, reported or not, and the count before it.
+    newest: (BTreeSet<ObjectId>, u64),
     any: bool,
 }
 
 impl Losses {
     /// Records that blocks of objects are lost.
     pub(super) fn add(&mut self, lost: impl IntoIterator<Item = (BlockNo, ObjectId)>) {
+        let before = self.last;
         for (block, object) in lost {
+            if self.last == before {
+                self.newest = (BTreeSet::new(), before);
+            }
+            self.newest.0.insert(object);
             self.any = true;
             self.last += 1;
             self.objects.insert(object, self.last);
@@ -55,6 +62,11 @@ impl Losses {
     /// The number of lost blocks so far, reported or not.
     pub(super) fn count(&self) -> u64 {
         self.last
+    }
+
+    /// Whether an object may have lost blocks since the count had this value. Only the newest loss has names.
+    pub(super) fn has_since(&self, object: ObjectId, count: u64) -> bool {
+        count != self.last && (count != self.newest.1 || self.newest.0.contains(&object))
     }
 
     /// Forgets the oldest losses, so that at most `max` objects stay.
@@ -131,6 +143,17 @@ mod tests {
         l.renewed(b(4));
         assert!(!l.report(&FlushTarget::Object(o(4))) && !l.report(&FlushTarget::Block(b(4))));
         assert!(l.report(&FlushTarget::All) && !l.report(&FlushTarget::All));
+    }
+
+    #[test]
+    fn a_loss_spares_calls_on_other_files() {
+        let mut l = Losses::default();
+        l.add([(b(1), o(1)), (b(2), o(1))]);
+        l.add([]);
+        l.report(&FlushTarget::Object(o(1)));
+        assert_eq!([l.has_since(o(1), 0), l.has_since(o(3), 0), l.has_since(o(1), l.count())], [true, false, false]);
+        l.add([(b(3), o(3))]);
+        assert_eq!([l.has_since(o(1), 0), l.has_since(o(1), 2), l.has_since(o(3), 2)], [true, false, true]);
     }
 
     #[test]

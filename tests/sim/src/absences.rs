@@ -347,7 +347,7 @@ impl Round<'_> {
             match within("a long write", write).await?.map_err(|e| e.to_string())? {
                 Ok(()) if self.shell(self.witness).read().await? == Some(pattern(1, 0, LONG as usize)) => {}
                 Ok(()) => return Err("a long write has succeeded, but its file has other bytes".into()),
-                // A call in parts ends after any loss of its node, and the jobs have checked that loss.
+                // The file may be among those that the node has dropped.
                 Err(what) if self.world.taps.lock().returns.last().is_some_and(|(_, report)| report.dropped == 0) => {
                     return Err(what);
                 }

@@ -33,7 +33,7 @@ impl FileSystem {
             }
             // Do not copy data that is appended to the source meanwhile, perhaps by this very copy.
             let len = len.min(self.attributes(from).await?.size.saturating_sub(from_offset));
-            let parts = Parts::new(self.disk(), terms);
+            let parts = Parts::new(self.disk(), to, terms);
             let terms = Terms { allowed: &|| parts.allowed(), ..terms };
             let mut copied = 0;
             while copied < len {

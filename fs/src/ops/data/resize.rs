@@ -115,7 +115,7 @@ impl FileSystem {
             if !self.again_if(terms.allowed, || self.may_fit(ino, offset, end)).await? {
                 return Err(FsError::NoSpace);
             }
-            let parts = Parts::new(self.disk(), terms);
+            let parts = Parts::new(self.disk(), ino, terms);
             let terms = Terms { allowed: &|| parts.allowed(), ..terms };
             let mut at = offset;
             while at < end {
@@ -167,7 +167,7 @@ impl FileSystem {
     }
 
     async fn punch(&self, ino: Ino, offset: u64, end: u64, terms: Terms<'_>) -> Result<()> {
-        let parts = Parts::new(self.disk(), terms);
+        let parts = Parts::new(self.disk(), ino, terms);
         let terms = Terms { allowed: &|| parts.allowed(), ..terms };
         let mut done = self.again_if(terms.allowed, || self.try_punch(ino, offset, end, true, terms)).await?;
         parts.done();

@@ -36,7 +36,7 @@ impl FileSystem {
 
     /// Writes a payload part by part.
     pub(super) async fn write_parts(&self, ino: Ino, at: At, payload: &Payload, terms: Terms<'_>) -> Written {
-        let parts = Parts::new(self.disk(), terms);
+        let parts = Parts::new(self.disk(), ino, terms);
         let terms = Terms { allowed: &|| parts.allowed(), ..terms };
         let appends = at == At::End;
         let (mut at, mut done, mut began, mut most) = (at, 0, None, CHUNK);
