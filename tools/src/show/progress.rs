@@ -11,6 +11,11 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+/// Work without a total, such as a wait, would show as complete.
+fn template(total: u64) -> &'static str {
+    if total == 0 { "{msg}" } else { "{msg} {wide_bar} {percent}%, {eta} left" }
+}
+
 /// The progress line. It appears with the first step.
 #[derive(Clone, Default)]
 pub(crate) struct Bar(Arc<OnceLock<ProgressBar>>);
@@ -34,10 +39,11 @@ impl Bar {
         if !std::io::stderr().is_terminal() {
             return;
         }
-        let bar = self.0.get_or_init(|| {
-            let style = ProgressStyle::with_template("{msg} {wide_bar} {percent}%, {eta} left");
-            ProgressBar::new(total).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
-        });
+        let is_new = self.0.get().and_then(ProgressBar::length).is_none_or(|before| template(before) != template(total));
+        let bar = self.0.get_or_init(|| ProgressBar::new(total));
+        if is_new {
+            bar.set_style(ProgressStyle::with_template(template(total)).unwrap_or_else(|_| ProgressStyle::default_bar()));
+        }
         bar.set_length(total);
         bar.set_position(done);
         bar.set_message(text.to_owned());
@@ -58,5 +64,15 @@ impl Bar {
         if let Some(bar) = self.0.get() {
             bar.finish_and_clear();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wait_shows_no_percentage() {
+        assert_eq!([0, 1].map(|total| template(total).contains("percent")), [false, true]);
     }
 }
