@@ -60,7 +60,7 @@ pub(super) fn report(status: &mut Status, barred: &[BarStatus]) {
     for bars in status.barred.chunk_by(|a, b| (&a.node, &a.fs) == (&b.node, &b.fs)) {
         let programs = Vec::from_iter(bars.iter().map(|bar| format!("{}: {}", bar.name(), bar.reason))).join("; ");
         let what = format!("after a loss, node {} refuses calls of these programs in {}: {programs}", bars[0].node, bars[0].fs);
-        let action = "kill these programs and start them again, or let the setting 'restart_units' do that; 'pulsar losses' lists the files";
+        let action = "kill these programs and start them again, or let the setting 'restart_units' do that; in a shell, log in again, or put 'setsid -w' before a command; 'pulsar losses' lists the files";
         status.problems.push(Problem { code: "programs_barred".into(), level: Level::Warning, what, action: action.into() });
     }
     let names = BTreeSet::from_iter(barred.iter().map(|bar| format!("{} on {}", bar.name(), bar.node)));
@@ -99,6 +99,7 @@ mod tests {
             (Level::Warning, "programs_barred", 2)
         );
         assert!(status.problems[0].what.ends_with("db (db.service): its file has lost data; sh (process 9): it has lost a lock"));
+        assert!(status.problems[0].action.contains("in a shell"));
     }
 
     #[test]

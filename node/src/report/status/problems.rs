@@ -28,7 +28,7 @@ fn of_nodes(view: &View, facts: &Facts, add: Add<'_>) {
         let (code, state) =
             if node.incarnation.0 == 0 { ("node_never_up", "has not started yet") } else { ("node_down", "is down") };
         let action = format!(
-            "start pulsard there ('systemctl start pulsard', or 'pulsar start'); if it is running, check that port {port} is open for UDP and TCP; if the machine is lost, run 'pulsar node remove {name}'"
+            "start pulsard there ('systemctl start pulsard', or 'pulsar start'); if it is running, check that port {port} is open for UDP and TCP, and restart no other node until it is back; if the machine is lost, run 'pulsar node remove {name}'"
         );
         add(code, Level::Warning, format!("node {name} ({addr}) {state}"), action);
     }
