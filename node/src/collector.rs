@@ -126,9 +126,13 @@ impl Collector {
             let answers = node.ask_all::<GcReply>(action).await;
             return Ok(of_all(answers.into_iter().map(|(name, facts)| (name, facts.map(|reply| reply.gc)))));
         }
-        let mut states = this.state.subscribe();
+        node.explaining(answers, |_| true, this.follow_run(node, name, dry_run, answers)).await
+    }
+
+    async fn follow_run(self: Arc<Self>, node: &Arc<Node>, name: &str, dry_run: bool, answers: &Answers) -> Outcome<TaskReport> {
+        let mut states = self.state.subscribe();
         let (node, name) = (node.clone(), name.to_owned());
-        in_full(async move { this.start(&node, &name, dry_run).await }).await?;
+        in_full(async move { self.start(&node, &name, dry_run).await }).await?;
         loop {
             let state = states.borrow_and_update().clone();
             if !state.running {
@@ -170,7 +174,11 @@ impl Collector {
             }
             self.state.send_replace(State { fs: name.clone(), running: true, dry_run, ..State::default() });
         }
-        let tokens = Self::turn(&fs, id, &name).await.inspect_err(|_| self.state.send_modify(|s| s.running = false))?;
+        let tokens = Self::turn(&fs, id, &name).await.inspect_err(|_| self.state.send_modify(|s| s.running = false));
+        if tokens.is_err() && !node.is_in_majority() {
+            bail!("cannot start the collector: this node has no majority; see 'pulsar status'");
+        }
+        let tokens = tokens?;
         let (this, weak) = (self.clone(), Arc::downgrade(node));
         node.spawn(async move {
             let _tokens = tokens;

@@ -32,6 +32,7 @@ mod stalls;
 mod start;
 pub mod testing;
 pub mod upkeep;
+mod waits;
 mod witnesses;
 
 pub use collector::Collector;

@@ -262,6 +262,9 @@ impl Node {
         self.share_losses().await;
         let acknowledged = self.losses.change(Record::acknowledge);
         self.losses.lift_bars();
+        if acknowledged.is_empty() && !self.is_in_majority() {
+            return Ok("this node knows no losses, but it is outside the majority; ask another node".into());
+        }
         if acknowledged.is_empty() {
             return Ok(if has_reverted { "acknowledged the accepted loss" } else { "there are no losses to acknowledge" }.into());
         }

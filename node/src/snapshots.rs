@@ -93,12 +93,9 @@ impl Node {
         let outage = async {
             loop {
                 sleep(TURN_LOOK).await;
-                let why = |(node, left): (NodeId, Duration)| {
-                    let name = node_name(&self.config(), node);
-                    format!("waiting up to {} s for node {name}, which may return with unwritten changes", left.as_secs() + 1)
-                };
-                tell(answers)(&self.sld.awaited().map(why).unwrap_or_default(), 0, 0);
-                match obstacle(&self.cluster.view().borrow(), id) {
+                tell(answers)(&self.wait().map(|wait| wait.to_string()).unwrap_or_default(), 0, 0);
+                let alone = (!self.is_in_majority()).then_some("this node has no majority");
+                match alone.or_else(|| obstacle(&self.cluster.view().borrow(), id)) {
                     None => served = Instant::now(),
                     Some(why) if served.elapsed() > OUTAGE_MAX => return why,
                     Some(_) => {}
@@ -140,17 +137,30 @@ impl Node {
     /// A caller that leaves must not keep the writers waiting, so the attempts run in a task of their own.
     async fn cut(self: &Arc<Self>, fs: FsId, title: Title, ledger: Option<Ino>) -> Outcome<Snapshot> {
         let (node, (sender, receiver)) = (self.clone(), tokio::sync::oneshot::channel());
-        self.spawn(async move { _ = sender.send(node.try_cuts(fs, title, ledger).await) });
+        self.spawn(async move {
+            let made = node.try_cuts(fs, title, ledger, &|| !sender.is_closed()).await;
+            _ = sender.send(made);
+        });
         receiver.await.context(|| "the daemon is stopping".into())?
     }
 
-    async fn try_cuts(&self, fs: FsId, title: Title, ledger: Option<Ino>) -> Outcome<Snapshot> {
+    async fn try_cuts(
+        &self,
+        fs: FsId,
+        title: Title,
+        ledger: Option<Ino>,
+        is_wanted: &(dyn Fn() -> bool + Sync),
+    ) -> Outcome<Snapshot> {
         let mut began = Instant::now();
         let is_own = |made: &&Snapshot| (&made.title.name, made.title.uuid) == (&title.name, title.uuid);
         let mut attempts = 0;
         loop {
             while self.sld.awaited().is_some() {
                 sleep(PAUSE).await;
+                // An administrator interrupts the wait to spare the absent node.
+                if !is_wanted() {
+                    bail!("the command was interrupted");
+                }
                 (began, attempts) = (Instant::now(), 0);
             }
             self.config().snapshots_of(fs).admit(&title).map_err(Failure::new)?;

@@ -11,6 +11,7 @@ use crate::node::{Answers, Node, tell};
 use crate::report::answer::{Answer, TaskReport};
 use crate::report::check::report_of;
 use crate::report::status::node_name;
+use crate::waits::Wait;
 use cluster::config::{Config, Member, MemberState};
 use cluster::{Epoch, FsId};
 use fs::FsError;
@@ -24,9 +25,12 @@ const LOOK: Duration = Duration::from_millis(500);
 impl Node {
     /// Checks a file system in use, without changing anything.
     pub async fn fsck(&self, name: &str, answers: &Answers) -> Outcome<TaskReport> {
-        let (_, fs) = self.filesystem(name).await?;
-        let found = fs.check(&mut tell(answers)).await.context(|| format!("cannot check {name}"))?;
-        Ok(report_of(name, &fs, &found).await)
+        let check = async {
+            let (_, fs) = self.filesystem(name).await?;
+            let found = fs.check(&mut tell(answers)).await.context(|| format!("cannot check {name}"))?;
+            Ok(report_of(name, &fs, &found).await)
+        };
+        self.explaining(answers, |wait| matches!(wait, Wait::Majority), check).await
     }
 
     /// Repairs a file system in use, and checks it again.

@@ -1,6 +1,6 @@
 //! A node is declared dead for a moment. Its programs only pause, unless another node has used their files.
 
-use crate::common::{pulsar, wait_events};
+use crate::common::{pulsar, refused, wait_events};
 use crate::fences::daemon;
 use crate::services::{add, on, owner_after};
 use harness::cluster::{Options, RealCluster, sh};
@@ -33,6 +33,10 @@ fn look_ups_and_snapshots_cost_nothing() {
     sh(cluster.dir(), &format!("printf unwritten >n2/own/log; printf unwritten >n2/new; kill -STOP {}", daemon(&cluster, 2)));
     sh(&near, "stat own/log; ls -l own; df .; echo more >other/file; sync other/file");
     pulsar(&cluster, 1, &["snapshot", "diff", "dev", "first", "second"]);
+    let on_near = format!("'{}' --config '{}'", cluster.program().display(), cluster.config(1).display());
+    let interrupted = format!("timeout 4 {on_near} snapshot create dev unwanted & timeout 4 {on_near} gc start dev 2>&1 || wait");
+    let told = sh(cluster.dir(), &interrupted);
+    assert!(told.contains("for node n2, which may return"), "{told}");
     std::thread::scope(|scope| {
         let snapshot = scope.spawn(|| pulsar(&cluster, 1, &["snapshot", "create", "dev", "during"]));
         std::thread::sleep(std::time::Duration::from_secs(1));
@@ -41,6 +45,7 @@ fn look_ups_and_snapshots_cost_nothing() {
     });
     sh(&far, "sync own/log new");
     assert_eq!(sh(&near, "cat own/log new .snapshots/during/new"), "unwritten".repeat(3));
+    assert!(!sh(&near, "ls .snapshots").contains("unwanted"));
     let mut rival = Worker::start(Path::new(env!("CARGO_BIN_EXE_locks")), &[&near.join("own/lock")]);
     assert_eq!([rival.ask("flock 0 ex"), holder.ask("write 0 mine")], [Err(libc::EAGAIN), ok()]);
     let told = wait_events(&cluster, "has kept").concat();
@@ -90,4 +95,16 @@ fn only_a_service_loses_its_changes() {
     assert_eq!(["log", "service/term1"].map(|name| fs::read_to_string(other.join(name)).expect("a file")), ["kept", ""]);
     assert!(wait_events(&cluster, "has kept").concat().contains("a service made the changes"));
     on(&cluster, 2, "ha remove writer");
+}
+
+#[test]
+#[ignore = "long: waits until commands give up"]
+fn commands_say_that_the_majority_lacks() {
+    let cluster = RealCluster::up(&Options::default());
+    cluster.verb("pause", &[2, 3]);
+    cluster.wait_status(1, "the node is cut off", std::time::Duration::from_secs(15), |s| s["current"] == false);
+    refused(&cluster, 1, &["gc", "start", "dev"], "no majority");
+    refused(&cluster, 1, &["snapshot", "create", "dev", "alone"], "no majority");
+    assert!(pulsar(&cluster, 1, &["losses", "ack"]).contains("outside the majority"));
+    cluster.verb("resume", &[2, 3]);
 }

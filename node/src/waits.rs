@@ -1,0 +1,67 @@
+//! Tells an administrator why a command waits.
+
+use crate::node::{Answers, Node};
+use crate::report::answer::Answer;
+use crate::report::status::node_name;
+use std::fmt;
+use std::time::Duration;
+
+/// A command that ends within this time needs no explanation.
+const LOOK: Duration = Duration::from_secs(2);
+
+/// A cause that holds commands up.
+#[derive(Debug)]
+pub(crate) enum Wait {
+    /// It holds up all that needs the cluster.
+    Majority,
+    /// It holds up only cuts and upkeep.
+    Absent { node: String, left: Duration },
+}
+
+impl fmt::Display for Wait {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Wait::Majority => f.write_str("waiting until this node reaches the majority; see 'pulsar status'"),
+            Wait::Absent { node, left } => {
+                write!(f, "waiting up to {} s for node {node}, which may return with unwritten changes", left.as_secs() + 1)
+            }
+        }
+    }
+}
+
+impl Node {
+    /// A node that is cut off is still a member in its own view. Only its lease shows the difference.
+    pub(crate) fn is_in_majority(&self) -> bool {
+        self.cluster.view().borrow().member && self.cluster.lease_valid()
+    }
+
+    pub(crate) fn wait(&self) -> Option<Wait> {
+        if !self.is_in_majority() {
+            return Some(Wait::Majority);
+        }
+        self.sld.awaited().map(|(node, left)| Wait::Absent { node: node_name(&self.config(), node), left })
+    }
+
+    /// Runs a command, and sends one note about the first wait that concerns it.
+    pub(crate) async fn explaining<T>(
+        &self,
+        answers: &Answers,
+        concerns: fn(&Wait) -> bool,
+        command: impl Future<Output = T>,
+    ) -> T {
+        let explain = async {
+            loop {
+                tokio::time::sleep(LOOK).await;
+                if let Some(wait) = self.wait().filter(concerns) {
+                    let _ = answers.send(Answer::Note { text: wait.to_string() }).await;
+                    return std::future::pending().await;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            done = command => done,
+            never = explain => never,
+        }
+    }
+}
