@@ -135,6 +135,13 @@ impl FileSystem {
         names.follow(losses);
     }
 
+    /// A new inode gets this number. The names of its predecessor would tie its changes to those of another directory.
+    pub(super) fn forget_names(&self, ino: Ino) {
+        let mut names = self.names.lock();
+        names.blocks.get_mut(&ino.0).into_iter().for_each(Vec::clear);
+        names.doubtful.remove(&ino.0);
+    }
+
     /// The remembered names, with the doubts that the losses until now have raised.
     fn names_now(&self) -> parking_lot::MutexGuard<'_, Names> {
         let losses = self.disk.loss_count();
@@ -386,6 +393,7 @@ mod tests {
     use super::*;
     use crate::testing::fixture::{CutOff, fixture};
     use crate::{Caller, NewNode, Time};
+    use sld::Disk;
     use std::sync::Arc;
 
     #[tokio::test]
@@ -406,5 +414,21 @@ mod tests {
             let is_durable = flushed[before..].contains(&FlushTarget::Block(blocks[0]));
             assert!(is_durable || fs.name_blocks(file) == blocks, "{file}: an fsync would not write its name");
         }
+    }
+
+    #[tokio::test]
+    async fn a_reused_number_inherits_no_names() {
+        let f = fixture(&[64]).await;
+        let dir = f.make_at("dir", NewNode::Directory).await;
+        let mut former = BTreeSet::new();
+        for _ in 0..64 {
+            former.insert(f.file(b"old").await);
+            f.unlink(b"old").await;
+            f.fs.free_removed().await;
+            f.disk.flush(&[FlushTarget::All]).await.unwrap();
+        }
+        let new = f.make_at("dir/new", NewNode::File).await;
+        assert!(former.contains(&new));
+        assert_eq!(f.fs.name_blocks(new), [dir.block()]);
     }
 }

@@ -168,6 +168,7 @@ impl FileSystem {
         let near = if is_directory { None } else { Some(parent.block()) };
         let ino = Ino(work.tx.alloc(near, 1).await?.start.pack());
         let adopted = self.disk().adopt(ino.object());
+        self.forget_names(ino);
         let dir = work.inode(parent)?;
         let (mut gid, mut mode) = (caller.gid, kind.mode_bits() | mode & 0o7777);
         if dir.mode & libc::S_ISGID != 0 {
