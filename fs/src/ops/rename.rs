@@ -177,6 +177,7 @@ impl FileSystem {
                 _ if flags.leaves_whiteout() => {
                     let (inode, after) = self.whiteout(&mut work, caller, old.dir).await?;
                     adopted = Some(self.disk().adopt(inode.ino.object()));
+                    self.forget_names(inode.ino);
                     StandIn::Whiteout(Box::new(inode), after)
                 }
                 _ => StandIn::Nobody,
