@@ -388,7 +388,7 @@ async fn stores_after_the_return_outlive_a_kill() {
 fn refused_services_are_known_after_their_end() {
     let (fence, path) = (fence(), "/system.slice/db.service");
     let (session, program) = (Some(SessionId(u32::MAX)), Program(u64::MAX));
-    let actor = Actor { process: u32::MAX, session, program, control_group: Some(path.into()) };
+    let actor = Actor { process: u32::MAX, session, program, control_group: Some(path.into()), is_of_service: false };
     let refused = || Vec::from_iter(fence.losses().groups.take());
     let handle = fence.handles.open(FILE.0, true, O_RDWR);
     fence.opened(FILE, handle, &actor);

@@ -79,7 +79,9 @@ impl LockClient {
     pub fn lose_parked(&mut self, is_lost: &dyn Fn(ObjectId) -> bool, out: &mut Vec<LockOutput>) {
         let Some(parked) = &mut self.parked else { return };
         let mut lost = BTreeSet::new();
-        for (target, table) in parked.locks.extract_if(.., |target, _| is_lost(target.object)) {
+        let tables: BTreeMap<_, _>;
+        (tables, parked.locks) = std::mem::take(&mut parked.locks).into_iter().partition(|(target, _)| is_lost(target.object));
+        for (target, table) in tables {
             parked.released.extend(table.held().iter().map(|lock| (target, lock.owner.id, lock.range)));
             lost.insert(target.object);
         }

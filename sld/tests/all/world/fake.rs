@@ -26,10 +26,13 @@ struct Stored {
     writer: NodeId,
 }
 
+/// A group with its number and its counter.
+type Queued = (u64, u64, WriteGroup);
+
 struct Store {
     blocks: BTreeMap<BlockNo, Stored>,
     sizes: VecMap<MirrorId, u32>,
-    queues: BTreeMap<(NodeId, u64, MirrorId), VecDeque<(u64, u64, WriteGroup)>>,
+    queues: BTreeMap<(NodeId, u64, MirrorId), VecDeque<Queued>>,
     clocks: VecMap<NodeId, u64>,
     lives: VecMap<NodeId, u64>,
     /// What each node claims to have seen of the others' writes.
