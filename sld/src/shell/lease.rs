@@ -163,9 +163,9 @@ impl DiskShared {
         Ok(loading.or_else(asked).map_or(found, Found::Late).into())
     }
 
-    /// Takes a region for the node's return, whoever has it. Returns whether the node has it.
-    pub(super) async fn steal(self: &Arc<Self>, region: ObjectId) -> bool {
-        let ObjectId::Region(mirror, n) = region else { return false };
+    /// Takes a region for the node's return, whoever has it.
+    pub(super) async fn steal(self: &Arc<Self>, region: ObjectId) {
+        let ObjectId::Region(mirror, n) = region else { return };
         let (id, (answer, answered)) = ((MirrorId(mirror), n), oneshot::channel());
         {
             let mut state = self.state.lock();
@@ -174,7 +174,10 @@ impl DiskShared {
         }
         self.node.step(|t, now, step| t.with(now, step, |h, out| h.lease(region, true, out)));
         let _ = answered.await;
-        self.node.look(|t| t.holder.held(region).is_some())
+        // A load from before the departure can give that answer.
+        while self.node.look(|t| t.holder.held(region).is_none()) {
+            tokio::time::sleep(super::node::LEASE_POLL).await;
+        }
     }
 
     /// Starts a lease that was granted. Call this under the `tokens` lock.

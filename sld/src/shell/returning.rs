@@ -281,7 +281,8 @@ impl Returning<'_> {
         }
         for (disk, sets) in candidates {
             for region in sets.iter().flat_map(|set| set.allocates_in.iter().copied()).collect::<BTreeSet<_>>() {
-                disk.steal(region).await.then(|| self.step())?;
+                disk.steal(region).await;
+                self.step();
             }
         }
         Some(())
@@ -339,9 +340,13 @@ impl Returning<'_> {
         let why = proof.why.iter().filter(|(_, object)| is_felt(object)).map(|(why, _)| *why).collect();
         self.locks.lose_parked(&is_lost);
         disks.iter().for_each(|disk| disk.unpark(self.generation, kept_by(disk)));
-        self.node.look_state(|state| state.absence.take_if(|_| state.tokens.holder.generation() == self.generation));
+        let is_back = self.node.look_state(|state| {
+            state.absence.take_if(|_| state.tokens.holder.generation() == self.generation);
+            state.absence.is_none()
+        });
         drop(proof.tokens);
-        self.parked_locks.iter().for_each(|parked| self.locks.unpark(parked.incarnation));
+        // Changes that are still parked depend on the locks at the first departure.
+        self.parked_locks.iter().filter(|_| is_back).for_each(|parked| self.locks.unpark(parked.incarnation));
         self.witnesses.returned(Return { why, ..report });
     }
 }
