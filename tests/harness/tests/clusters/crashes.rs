@@ -76,7 +76,7 @@ fn files_and_locks_survive_a_crash() {
     assert_eq!(visited.ask("write 0 unprotected"), Err(libc::EIO), "another node has held this lock");
     soon("the lost lock has a file and a holder", || pulsar(&cluster, 2, &["losses"]).contains("  /visited, locked by process "));
     assert!(pulsar(&cluster, 2, &["losses"]).contains("locks on 1 file(s) of file system dev: pulsard crashed"));
-    assert!(pulsar(&cluster, 3, &["status"]).contains("it has lost a lock"));
+    soon("the status names the refused holder", || pulsar(&cluster, 3, &["status"]).contains("it has lost a lock"));
     kept.write_all(b"still locked").expect("a write");
     sh(&other, "! flock -n kept true");
     drop(kept);

@@ -31,7 +31,7 @@ fn look_ups_and_snapshots_cost_nothing() {
     let mut holder = Worker::start(Path::new(env!("CARGO_BIN_EXE_locks")), &[&far.join("own/lock")]);
     assert_eq!(holder.ask("flock 0 ex"), ok());
     sh(cluster.dir(), &format!("printf unwritten >n2/own/log; printf unwritten >n2/new; kill -STOP {}", daemon(&cluster, 2)));
-    sh(&near, "stat own/log; ls -l own; df .; echo more >other/file; sync other/file");
+    sh(&near, "stat own/log; ls -l own; stat -f .; echo more >other/file; sync other/file");
     pulsar(&cluster, 1, &["snapshot", "diff", "dev", "first", "second"]);
     let on_near = format!("'{}' --config '{}'", cluster.program().display(), cluster.config(1).display());
     let interrupted = format!("timeout 4 {on_near} snapshot create dev unwanted & timeout 4 {on_near} gc start dev 2>&1 || wait");

@@ -43,7 +43,7 @@ fn sync_command_reports_a_loss() {
         "echo kept >plain/kept; sync -f plain/kept
         echo perhaps >plain/lossy; dev pause 3
         until on 1 status | grep -q 'n3 .* is down'; do sleep 0.1; done
-        dev resume 3
+        ls n1; dev resume 3
         until on 3 events | grep -q 'data of .* is lost'; do sleep 0.1; done
         if sync -f plain/kept; then exit 1; fi
         sync -f plain/kept",
