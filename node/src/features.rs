@@ -11,7 +11,7 @@ use std::time::Duration;
 const ASK_AGAIN: Duration = Duration::from_secs(10);
 
 impl Node {
-    /// Raises the level as far as the nodes allow. Beyond the usual level, it stops at this one.
+    /// Raises the level as far as the nodes allow. A cluster that uses no snapshots stops at the usual level.
     ///
     /// # Errors
     /// If it stays below this one.
@@ -20,7 +20,7 @@ impl Node {
         loop {
             let config = self.config();
             let is_enough = config.level >= level;
-            if config.level >= level.max(Level::USUAL) || is_enough && config.nodes.values().any(|node| !node.up) {
+            if config.level >= level.max(config.level.goal()) || is_enough && config.nodes.values().any(|node| !node.up) {
                 return Ok(());
             }
             let facts = self.ask::<NodeFacts>(&Vec::from_iter(config.up()), ()).await;
@@ -37,6 +37,7 @@ impl Node {
                 Level::PLANNER => "a version that knows labels",
                 Level::CALLS => "a version that knows 'pulsar kv'",
                 Level::SNAPSHOTS => "a version that knows snapshots",
+                Level::HOLDS => "a version that knows holds and replicas with roles",
                 _ => "a version that knows reserves",
             };
             bail!("this needs {version} on all nodes; upgrade or start {}", behind.join(", "));

@@ -25,12 +25,20 @@ impl Level {
     pub const SHORTCUTS: Level = Level(6);
     /// Services can have data of their own, and take calls from other nodes.
     pub const CALLS: Level = Level(7);
-    /// File systems can have snapshots, quotas and the flags of `chattr`. Version 0.3.0 has this level.
+    /// File systems can have snapshots, quotas and the flags of `chattr`.
     pub const SNAPSHOTS: Level = Level(8);
-    /// The daemons raise the level up to this one by themselves. Higher ones wait for their first use.
+    /// Snapshots have holds and dates of expiry, replicas have roles, and a restore points back at old blocks.
+    pub const HOLDS: Level = Level(9);
+    /// The daemons raise the level up to this one by themselves. The next one waits for its first use.
     pub const USUAL: Level = Level::CALLS;
     /// The level of this program.
-    pub const OWN: Level = Level::SNAPSHOTS;
+    pub const OWN: Level = Level::HOLDS;
+
+    /// The level up to which the daemons raise this one by themselves.
+    #[must_use]
+    pub fn goal(self) -> Level {
+        if self > Level::USUAL { Level::OWN } else { Level::USUAL }
+    }
 
     /// The level after this one.
     #[must_use]
