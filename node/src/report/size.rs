@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-/// A number of bytes, read from `8G`, `8GiB`, `512M`, `4096`.
+/// A number of bytes, read from `8G`, `8Gi`, `8GiB`, `512M`, `4096`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Size(pub u64);
 
@@ -30,7 +30,7 @@ impl FromStr for Size {
     fn from_str(text: &str) -> Result<Size, String> {
         let bad = || format!("'{text}' is not a size; write 512M, 8G, 1.5T or a number of bytes");
         let upper = text.trim().to_ascii_uppercase();
-        let body = upper.strip_suffix("IB").or_else(|| upper.strip_suffix('B')).unwrap_or(&upper);
+        let body = ["IB", "I", "B"].into_iter().find_map(|end| upper.strip_suffix(end)).unwrap_or(&upper);
         let (number, shift) = match UNITS.iter().find(|(unit, _)| body.ends_with(unit)) {
             Some((unit, shift)) => (body[..body.len() - unit.len()].trim_end(), *shift),
             None => (body.trim_end(), 0),
@@ -77,6 +77,7 @@ mod tests {
     fn sizes_are_parsed_and_printed() {
         assert_eq!("8G".parse(), Ok(Size(8 << 30)));
         assert_eq!("8GiB".parse(), Ok(Size(8 << 30)));
+        assert_eq!("10Gi".parse(), Ok(Size(10 << 30)));
         assert_eq!("1.5m".parse(), Ok(Size(3 << 19)));
         assert_eq!(("5 GiB".parse(), " 5g ".parse(), "5 b".parse()), (Ok(Size(5 << 30)), Ok(Size(5 << 30)), Ok(Size(5))));
         assert_eq!("4096".parse(), Ok(Size(4096)));
