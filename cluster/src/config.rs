@@ -33,11 +33,13 @@ mod nodes;
 mod pool;
 mod release;
 mod replay;
+mod retention;
 mod revisions;
 mod safeguards;
 mod snapshots;
 mod steps;
 pub mod stored;
+mod time_of_day;
 
 pub use command::{Applied, Command};
 pub use drain::Drainee;
@@ -46,6 +48,7 @@ pub use level::Level;
 pub use pool::{Drains, Pool, PoolCommand};
 pub(crate) use pool::{REGION, capacity};
 pub(crate) use replay::layout::{AREA_REGIONS_MAX, free_space_on};
+pub use retention::{Expiry, Retention, RetentionCommand, Work};
 pub use revisions::{Rank, Revisions};
 pub use safeguards::Safeguards;
 pub use snapshots::{
@@ -53,6 +56,7 @@ pub use snapshots::{
     SnapshotCommand, Snapshots, Title,
 };
 pub use steps::{Move, Sizing, Step};
+pub use time_of_day::{TimeOfDay, Zone};
 
 /// Everything the members agree on. Its encoding is stored on disk, so changing a field needs a new version in [`stored`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,6 +106,9 @@ pub struct Config {
     /// The snapshots of the file systems that have ever had one.
     #[serde(skip)]
     pub snapshots: VecMap<FsId, Snapshots>,
+    /// The holds of these snapshots, and their dates of expiry.
+    #[serde(skip)]
+    pub retention: VecMap<FsId, Retention>,
 }
 
 /// The limits on the use of a join token.

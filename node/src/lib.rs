@@ -43,5 +43,6 @@ pub use node::{Answers, Deciders, Node, in_full, time};
 pub use notice::Notice;
 pub use peers::ServicesAnswerer;
 pub use shutdown::Written;
-pub use snapshots::schedule::name_at;
+pub use snapshots::holds::SnapshotHold;
+pub use snapshots::schedule::{Periods, name_at};
 pub use start::{Between, Parts, Upkeep, cache_of, tags_beside};

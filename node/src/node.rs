@@ -13,6 +13,7 @@ use crate::questions::{Reply, ServicesReply};
 use crate::report::answer::Answer;
 use crate::report::events::{EventLog, Kind, room_text};
 use crate::report::status::{self, MountInfo};
+use crate::snapshots::holds::Holds;
 use crate::stalls::Stalls;
 use cluster::config::{Applied, Command, Config};
 use cluster::{Cluster, DiskId, FsId, NodeId, ProposeError, VecMap, watch};
@@ -59,6 +60,7 @@ pub struct Node {
     pub(crate) lost_blocks: Arc<LostBlocks>,
     pub(crate) losses: LossRecord,
     pub(crate) stalls: Stalls,
+    pub(crate) holds: Arc<Holds>,
     pub(crate) outlook: Arc<Outlook>,
     /// The address of the status page, once the daemon serves it.
     pub(crate) page: OnceLock<String>,

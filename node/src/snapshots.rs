@@ -9,6 +9,7 @@
 //! Excludes: the gate (`sld`), the kept blocks (`fs`), and the work that needs no command (`upkeep::snapshots`).
 
 mod commands;
+pub(crate) mod holds;
 pub(crate) mod schedule;
 
 use crate::failure::{Context, Failure, Outcome, bail};
@@ -16,7 +17,10 @@ use crate::node::{Answers, NEWS_TIME_MAX, Node, find_fs, tell};
 use crate::questions::{CutReply, CutStep};
 use crate::report::answer::Answer;
 use crate::report::status::node_name;
-use cluster::config::{Attempt, Command, Config, Cut, Level, MemberState, Origin, PoolCommand, Snapshot, SnapshotCommand, Title};
+use cluster::config::{
+    Attempt, Command, Config, Cut, Expiry, Level, MemberState, Origin, PoolCommand, RetentionCommand, Snapshot, SnapshotCommand,
+    Title,
+};
 use cluster::{BoxFuture, FsId, Layer, NodeId, VecSet, View};
 use fs::upkeep::check::Progress;
 use fs::{FileSystem, Ino};
@@ -60,6 +64,14 @@ impl Task {
             }
         }
     }
+}
+
+/// The snapshot that a cut is to make.
+struct Wanted {
+    title: Title,
+    /// The ledger, if the cut switches the quotas on.
+    ledger: Option<Ino>,
+    expiry: Option<Expiry>,
 }
 
 /// Why the cluster cannot cut now.
@@ -109,7 +121,12 @@ impl Node {
         }
     }
 
-    /// Makes a snapshot. It gets a new identity unless the caller gives one.
+    /// The end of a snapshot that a restore takes now.
+    pub fn usual_expiry(&self) -> Expiry {
+        Expiry::At(self.wall_seconds() + holds::LIFETIME_S)
+    }
+
+    /// Makes a snapshot. It gets a new identity unless the caller gives one. Below [`Level::HOLDS`], it never expires.
     ///
     /// # Errors
     /// If the name is bad or taken, some node is too old, or the cluster cannot flush.
@@ -119,39 +136,35 @@ impl Node {
         name: String,
         origin: Origin,
         uuid: Option<[u8; 16]>,
+        expiry: Option<Expiry>,
     ) -> Outcome<Snapshot> {
         let (id, _) = self.filesystem(fs).await?;
         let title = Title { name, uuid: uuid.unwrap_or_else(|| self.host.random()), taken: 0, origin };
         // A typing error must not switch the feature on.
-        self.config().snapshots_of(id).admit(&title).map_err(Failure::new)?;
+        self.config().admit_snapshot(id, &title, expiry).map_err(Failure::new)?;
         self.require(Level::SNAPSHOTS).await?;
-        self.cut(id, title, None).await
+        self.cut(id, Wanted { title, ledger: None, expiry }).await
     }
 
     /// Makes a snapshot that only this daemon sees, for a count. It switches a new ledger on.
     pub(crate) async fn cut_for_count(self: &Arc<Self>, fs: FsId, ledger: Option<Ino>) -> Outcome<Snapshot> {
         let origin = Origin::Count(self.config().life_of(self.cluster.local()));
-        self.cut(fs, Title { uuid: self.host.random(), origin, ..Title::default() }, ledger).await
+        let title = Title { uuid: self.host.random(), origin, ..Title::default() };
+        self.cut(fs, Wanted { title, ledger, expiry: None }).await
     }
 
     /// A caller that leaves must not keep the writers waiting, so the attempts run in a task of their own.
-    async fn cut(self: &Arc<Self>, fs: FsId, title: Title, ledger: Option<Ino>) -> Outcome<Snapshot> {
+    async fn cut(self: &Arc<Self>, fs: FsId, wanted: Wanted) -> Outcome<Snapshot> {
         let (node, (sender, receiver)) = (self.clone(), tokio::sync::oneshot::channel());
         self.spawn(async move {
-            let made = node.try_cuts(fs, title, ledger, &|| !sender.is_closed()).await;
+            let made = node.try_cuts(fs, &wanted, &|| !sender.is_closed()).await;
             _ = sender.send(made);
         });
         receiver.await.context(|| "the daemon is stopping".into())?
     }
 
-    async fn try_cuts(
-        &self,
-        fs: FsId,
-        title: Title,
-        ledger: Option<Ino>,
-        is_wanted: &(dyn Fn() -> bool + Sync),
-    ) -> Outcome<Snapshot> {
-        let mut began = Instant::now();
+    async fn try_cuts(&self, fs: FsId, wanted: &Wanted, is_wanted: &(dyn Fn() -> bool + Sync)) -> Outcome<Snapshot> {
+        let (title, mut began) = (&wanted.title, Instant::now());
         let is_own = |made: &&Snapshot| (&made.title.name, made.title.uuid) == (&title.name, title.uuid);
         let mut attempts = 0;
         loop {
@@ -163,8 +176,8 @@ impl Node {
                 }
                 (began, attempts) = (Instant::now(), 0);
             }
-            self.config().snapshots_of(fs).admit(&title).map_err(Failure::new)?;
-            let tried = self.try_cut(fs, &title, ledger).await;
+            self.config().admit_snapshot(fs, title, wanted.expiry).map_err(Failure::new)?;
+            let tried = self.try_cut(fs, wanted).await;
             let config = self.config();
             if let Some(made) = config.snapshots_of(fs).all.iter().find(is_own) {
                 // A program on another node may look for it as soon as the command returns.
@@ -183,7 +196,7 @@ impl Node {
     }
 
     /// Only the configuration tells whether the attempt has made the snapshot.
-    async fn try_cut(&self, fs: FsId, title: &Title, ledger: Option<Ino>) -> Outcome<()> {
+    async fn try_cut(&self, fs: FsId, wanted: &Wanted) -> Outcome<()> {
         let ready = || {
             let view = self.cluster.view().borrow().clone();
             obstacle(&view, fs).map_or_else(|| Ok(view.config.clone()), |why| Err(Failure::new(why)))
@@ -204,8 +217,11 @@ impl Node {
         let attempt = config.attempt(fs);
         let taken = async {
             let counter = self.step(&config, CutStep::Hold(fs, attempt), HOLD_MAX).await?;
-            let (title, ledger) = (Title { taken: self.wall_seconds(), ..title.clone() }, ledger.map(|ino| ino.0));
-            self.change_snapshots(fs, SnapshotCommand::Take { attempt, counter, title, ledger }).await
+            let (title, ledger) = (Title { taken: self.wall_seconds(), ..wanted.title.clone() }, wanted.ledger.map(|ino| ino.0));
+            if config.level < Level::HOLDS {
+                return self.change_snapshots(fs, SnapshotCommand::Take { attempt, counter, title, ledger }).await;
+            }
+            self.change_retention(fs, RetentionCommand::Take { attempt, counter, title, ledger, expiry: wanted.expiry }).await
         };
         let taken = taken.await;
         if taken.is_err() {
@@ -258,9 +274,21 @@ impl Node {
         self.propose(Command::Pool(PoolCommand::Snapshots(fs, command))).await.map(drop)
     }
 
-    /// Deletes snapshots. The upkeep frees their blocks.
-    pub async fn delete_snapshots(&self, fs: FsId, numbers: VecSet<Cut>) -> Outcome<()> {
-        if numbers.is_empty() { Ok(()) } else { self.change_snapshots(fs, SnapshotCommand::Delete(numbers)).await }
+    pub(crate) async fn change_retention(&self, fs: FsId, command: RetentionCommand) -> Outcome<()> {
+        self.propose(Command::Pool(PoolCommand::Retention(fs, command))).await.map(drop)
+    }
+
+    /// Deletes those of these snapshots that nobody holds. The upkeep frees their blocks.
+    pub async fn delete_snapshots(&self, fs: FsId, mut numbers: VecSet<Cut>) -> Outcome<()> {
+        // The caller may have dropped a guard just now.
+        self.record_holds(fs).await;
+        let config = self.config();
+        numbers.retain(|number| !config.retention_of(fs).holds(*number));
+        match config.level {
+            _ if numbers.is_empty() => Ok(()),
+            level if level < Level::HOLDS => self.change_snapshots(fs, SnapshotCommand::Delete(numbers)).await,
+            _ => self.change_retention(fs, RetentionCommand::Thin(numbers)).await,
+        }
     }
 
     /// Frees the blocks of all deleted snapshots. Returns the number of damaged inodes that keep theirs.

@@ -113,6 +113,7 @@ impl Node {
             lost_blocks: Arc::default(),
             losses: LossRecord::default(),
             stalls: Stalls::default(),
+            holds: Arc::default(),
             outlook: Arc::default(),
             page: OnceLock::new(),
             name: OnceLock::new(),
@@ -181,6 +182,7 @@ impl Node {
         self.spawn(self.clone().trim_regularly());
         self.spawn(self.clone().repair_reverted());
         self.spawn(self.clone().tend_snapshots());
+        self.spawn(self.clone().follow_holds());
     }
 }
 

@@ -272,6 +272,7 @@ impl Config {
         self.pool.limits.remove(&id);
         self.pool.reserves.remove(&id);
         self.snapshots.remove(&id);
+        self.retention.remove(&id);
         self.placement.spreads.remove(&id);
         self.discard(fs.mirrors);
         self.epoch = self.epoch.next();

@@ -7,7 +7,7 @@
 //! Excludes: when to grow (`sld` asks when it finds no free region), where copies go (`planner`), shrinking (`release`).
 
 use super::replay::layout;
-use super::{Applied, Config, DiskHealth, Drainee, FsInfo, Level, SnapshotCommand, Step, refuse};
+use super::{Applied, Config, DiskHealth, Drainee, FsInfo, Level, RetentionCommand, SnapshotCommand, Step, refuse};
 use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId, REGION_BLOCKS, Revision};
 use crate::{VecMap, VecSet};
 use serde::{Deserialize, Serialize};
@@ -94,6 +94,8 @@ pub enum PoolCommand {
     SetReserve(FsId, u64),
     /// Changes the snapshots of a file system. It needs [`Level::SNAPSHOTS`].
     Snapshots(FsId, SnapshotCommand),
+    /// Changes how long the snapshots of a file system stay. It needs [`Level::HOLDS`].
+    Retention(FsId, RetentionCommand),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -228,6 +230,7 @@ impl Config {
             _ if self.level < Level::REVISIONS => return Err(refuse("not all nodes have reported a version with reserves yet")),
             PoolCommand::SetReserve(fs, reserve) => self.set_reserve(*fs, *reserve)?,
             PoolCommand::Snapshots(fs, command) => self.change_snapshots(*fs, command)?,
+            PoolCommand::Retention(fs, command) => self.change_retention(*fs, command)?,
         }
         Ok(Applied::Ok)
     }

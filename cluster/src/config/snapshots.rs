@@ -13,10 +13,12 @@ use crate::{VecMap, VecSet};
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 
-/// The maximum number of snapshots that users see. The other slots serve passing ones.
+/// The number of snapshots up to which users and schedules can add one.
 pub const SNAPSHOTS_MAX: usize = 250;
 /// The slots. Each is the top byte of the inode numbers below one name in `.snapshots`.
 pub const SLOTS: RangeInclusive<u8> = 1..=254;
+/// The slot of a snapshot that has no name in `.snapshots`. It needs [`Level::HOLDS`].
+pub(super) const NO_SLOT: u8 = 0;
 /// The maximum number of targets of one file system.
 const REPLICAS_MAX: usize = 16;
 /// The sentence of a [`ReplicaFailure`] begins with these words while the target has gaps. The configuration stores them.
@@ -72,6 +74,12 @@ pub enum Origin {
     Count(Life),
 }
 
+impl Origin {
+    pub(super) fn is_passing(&self) -> bool {
+        matches!(self, Origin::Comparison(_) | Origin::Count(_))
+    }
+}
+
 /// The properties of a snapshot that its maker chooses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Title {
@@ -92,7 +100,7 @@ pub struct Snapshot {
     pub number: Cut,
     /// It sees the versions of blocks up to this counter.
     pub counter: u64,
-    /// One of [`SLOTS`].
+    /// One of [`SLOTS`], unless `.snapshots` omits it.
     pub slot: u8,
     /// Its name and its maker.
     pub title: Title,
@@ -235,6 +243,17 @@ impl Snapshots {
         self.all.iter().filter(|snapshot| snapshot.passing_for().is_none())
     }
 
+    /// The snapshots in `.snapshots`, oldest first. Restores and replications can take more than it has slots.
+    pub fn shelved(&self) -> impl DoubleEndedIterator<Item = &Snapshot> {
+        self.shown().filter(|snapshot| snapshot.slot != NO_SLOT)
+    }
+
+    /// The snapshot with a number.
+    #[must_use]
+    pub fn numbered(&self, number: Cut) -> Option<&Snapshot> {
+        self.first_in(number..=number)
+    }
+
     /// The snapshot that users know by a name.
     #[must_use]
     pub fn named(&self, name: &str) -> Option<&Snapshot> {
@@ -274,15 +293,18 @@ impl Snapshots {
     /// # Errors
     /// The reason, for an administrator.
     pub fn admit(&self, title: &Title) -> Result<(), String> {
-        let name = &title.name;
-        let is_passing = matches!(title.origin, Origin::Comparison(_) | Origin::Count(_));
+        self.admit_if(title, self.all.len() < SLOTS.len() && (title.origin.is_passing() || self.shown().count() < SNAPSHOTS_MAX))
+    }
+
+    pub(super) fn admit_if(&self, title: &Title, has_room: bool) -> Result<(), String> {
+        let (name, is_passing) = (&title.name, title.origin.is_passing());
         if !is_passing && !is_snapshot_name(name) {
             return Err(format!("{name:?} cannot be the name of a snapshot: use 1 to {NAME_BYTES_MAX} of a-z A-Z 0-9 . _ - : +"));
         }
         if !is_passing && self.named(name).is_some() {
             return Err(format!("there is a snapshot named {name} already"));
         }
-        if self.all.len() >= SLOTS.len() || !is_passing && self.shown().count() >= SNAPSHOTS_MAX {
+        if !has_room {
             return Err(format!("a file system has at most {SNAPSHOTS_MAX} snapshots; 'pulsar snapshot delete' makes room"));
         }
         Ok(())
@@ -290,11 +312,21 @@ impl Snapshots {
 
     /// Adds a snapshot, which [`Snapshots::admit`] must have allowed.
     pub fn add(&mut self, counter: u64, title: Title) -> Cut {
+        self.add_in(self.free_slot().unwrap_or(*SLOTS.start()), counter, title)
+    }
+
+    pub(super) fn free_slot(&self) -> Option<u8> {
         let mut slots = SLOTS.cycle().skip(self.last_slot.into()).take(SLOTS.len());
-        self.last_slot = slots.find(|slot| self.all.iter().all(|other| other.slot != *slot)).unwrap_or(*SLOTS.start());
+        slots.find(|slot| self.all.iter().all(|other| other.slot != *slot))
+    }
+
+    pub(super) fn add_in(&mut self, slot: u8, counter: u64, title: Title) -> Cut {
+        if slot != NO_SLOT {
+            self.last_slot = slot;
+        }
         (self.made, self.revision) = (self.made.next(), self.revision + 1);
         let counter = self.all.last().map_or(counter, |last| last.counter.max(counter));
-        self.all.push(Snapshot { number: self.made, counter, slot: self.last_slot, title });
+        self.all.push(Snapshot { number: self.made, counter, slot, title });
         self.made
     }
 
@@ -385,6 +417,7 @@ impl Config {
                 }
             }
         }
+        self.tidy_retention(fs);
         Ok(())
     }
 }

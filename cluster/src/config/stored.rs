@@ -14,6 +14,7 @@ const MOVES: u32 = 3;
 const REVISIONS: u32 = 4;
 const RESERVES: u32 = 5;
 const SNAPSHOTS: u32 = 6;
+const RETENTION: u32 = 7;
 
 /// Decodes the next value, and advances `rest`.
 fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> postcard::Result<T> {
@@ -50,6 +51,9 @@ impl Config {
             if self.level >= Level::SNAPSHOTS {
                 tagged.insert(SNAPSHOTS, postcard::to_allocvec(&self.snapshots)?);
             }
+            if !self.retention.is_empty() {
+                tagged.insert(RETENTION, postcard::to_allocvec(&self.retention)?);
+            }
             bytes = postcard::to_extend(&(self.level, tagged), bytes)?;
         }
         Ok(bytes)
@@ -81,6 +85,7 @@ impl Config {
                     REVISIONS => self.revisions = postcard::from_bytes(&section)?,
                     RESERVES => self.pool.reserves = postcard::from_bytes(&section)?,
                     SNAPSHOTS => self.snapshots = postcard::from_bytes(&section)?,
+                    RETENTION => self.retention = postcard::from_bytes(&section)?,
                     _ => {}
                 }
             }

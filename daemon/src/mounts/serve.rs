@@ -2,11 +2,12 @@
 
 use super::holder::MountHolder;
 use super::{Mounts, Remembered, Source, crash, stop, table};
-use cluster::config::{Cut, Level};
+use cluster::config::{Cut, Level, Work};
 use fs::FileSystem;
 use fuse::{EnableFlags, HiddenRoot, Ledger, MountHandle, Remains, ServeOptions};
 use linux::mounts::Mounted;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use node::SnapshotHold;
 use node::failure::{Context, Failure, Outcome, bail};
 use node::report::events::Kind;
 use std::ops::Deref;
@@ -103,6 +104,12 @@ impl Mounts {
             bail!("{} was unmounted before {fs} could be reached", dir.display());
         }
         let (fs_id, opened) = self.node.filesystem(source.fs).await?;
+        let snapshot_hold = match pinned {
+            // Programs wait for a mount that continues, and the hold of the last daemon still protects it.
+            Some(number) if session.predecessor.is_some() => Some(self.node.hold_snapshot_soon(fs_id, number, Work::Mount)),
+            Some(number) => Some(self.node.hold_snapshot(fs_id, number, Work::Mount).await),
+            None => None,
+        };
         let serve = self.serve_options(self.node.sld().disk(fs_id), dir, &options, &session, pinned)?;
         let Session { fuse, predecessor, ledger, holder, hidden_root } = session;
         let for_holder = fuse.try_clone().context(what)?;
@@ -136,7 +143,7 @@ impl Mounts {
         drop((delay, holds));
         self.remember();
         self.events().add(Kind::Mount, false, format!("{fs} is mounted on {}", dir.display()));
-        tokio::spawn(Mounts::follow(Arc::downgrade(self), id, handle, opened, ledger));
+        tokio::spawn(Mounts::follow(Arc::downgrade(self), id, handle, opened, ledger, snapshot_hold));
         Ok(())
     }
 
@@ -190,7 +197,14 @@ impl Mounts {
     }
 
     /// Forgets a mount when a user has unmounted it. Restores one whose session has failed.
-    async fn follow(this: Weak<Self>, id: u64, handle: Arc<Served>, fs: Arc<FileSystem>, ledger: Arc<Ledger>) {
+    async fn follow(
+        this: Weak<Self>,
+        id: u64,
+        handle: Arc<Served>,
+        fs: Arc<FileSystem>,
+        ledger: Arc<Ledger>,
+        _hold: Option<SnapshotHold>,
+    ) {
         let failure = handle.ended().await;
         let Some(this) = this.upgrade() else { return };
         let holder = this.holds().await.remove(&id).and_then(|hold| hold.holder);

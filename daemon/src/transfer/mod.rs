@@ -18,14 +18,14 @@ mod target;
 pub use link::{Address, RECEIVER};
 
 use crate::commands::Commands;
-use cluster::config::{Origin, Snapshot, SnapshotCommand, Snapshots};
+use cluster::config::{Expiry, Origin, Snapshot, SnapshotCommand, Snapshots, Work};
 use fs::FileSystem;
 use fs::transfer::Scope;
 use fs::transfer::record::{Path, Subject};
 use node::failure::{Context, Failure, Outcome};
 use node::report::answer::Answer;
 use node::report::transfer::TransferReport;
-use node::{Answers, Node, name_at};
+use node::{Answers, Node, SnapshotHold, name_at};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::os::fd::OwnedFd;
@@ -170,11 +170,28 @@ impl Opened {
         self.snapshots().named(name).cloned().ok_or_else(missing)
     }
 
-    /// Takes a snapshot. It appends a number to a name that is in use.
+    /// Holds a snapshot against the schedule and its expiry, as long as the result lives.
+    async fn hold(&self, snapshot: &Snapshot, work: Work) -> SnapshotHold {
+        self.node.hold_snapshot(self.id, snapshot.number, work).await
+    }
+
+    /// Takes a snapshot. That of a replication expires after [`Node::note_common`] has named a later one.
     async fn take(&self, name: &str, origin: Origin, uuid: Option<[u8; 16]>) -> Outcome<Snapshot> {
+        let expires = matches!(origin, Origin::Replication(_) | Origin::Received { is_replica: true, .. });
+        self.take_until(name, origin, uuid, expires.then_some(Expiry::AfterNext)).await
+    }
+
+    /// Takes the snapshot that precedes a restore.
+    async fn save_present(&self) -> Outcome<Snapshot> {
+        let name = format!("before-restore-{}", name_at(now(&self.node)));
+        self.take_until(&name, Origin::Manual, None, Some(self.node.usual_expiry())).await
+    }
+
+    /// Takes a snapshot with this end. It appends a number to a name that is in use.
+    async fn take_until(&self, name: &str, origin: Origin, uuid: Option<[u8; 16]>, expiry: Option<Expiry>) -> Outcome<Snapshot> {
         let (mut free, mut number) = (name.to_owned(), 1);
         loop {
-            match self.node.take_snapshot(&self.name, free.clone(), origin.clone(), uuid).await {
+            match self.node.take_snapshot(&self.name, free.clone(), origin.clone(), uuid, expiry).await {
                 // Two replications can want one name in the same second.
                 Err(_) if self.snapshots().named(&free).is_some() => number += 1,
                 taken => return taken,
@@ -188,6 +205,7 @@ impl Opened {
         self.take(&format!("{prefix}-{}", name_at(now(&self.node))), origin, None).await
     }
 
+    /// Deletes those of these snapshots that nobody holds.
     async fn delete<'a>(&self, snapshots: impl Iterator<Item = &'a Snapshot>) -> Outcome<()> {
         self.node.delete_snapshots(self.id, snapshots.map(|snapshot| snapshot.number).collect()).await
     }
@@ -237,9 +255,7 @@ impl Commands {
                 fs.send(&stream, socket(fd)?, Duration::MAX, meter).await.map(|_| Answer::done(""))
             }
             Order::Locate { fs, snapshot, path } => report(TransferReport::Scope(open(fs).await?.locate(snapshot, path).await?)),
-            Order::SavePresent { fs } => {
-                Ok(Answer::done(open(fs).await?.take_dated("before-restore", Origin::Manual).await?.title.name))
-            }
+            Order::SavePresent { fs } => Ok(Answer::done(open(fs).await?.save_present().await?.title.name)),
             Order::Bases { fs, dir } => report(TransferReport::Bases(open(fs).await?.bases(dir))),
             Order::Received { fs, dir, subject } => open(fs).await?.keep_received(dir, subject).await.map(Answer::done),
             Order::Add { fs, target, every_s, ssh } => {

@@ -120,6 +120,7 @@ impl Runner<'_> {
         let ran = if has_gaps { SnapshotCommand::RanWithGaps(target, *run) } else { SnapshotCommand::Ran(target, Ok(*run)) };
         self.fs.change(ran).await?;
         self.release(Some(&stream.to), 0).await?;
+        self.fs.node.note_common(self.fs.id, stream.from.as_ref(), &stream.to).await?;
         Ok(Receipt { has_gaps, warnings: printed.warnings })
     }
 

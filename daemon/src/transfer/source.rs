@@ -1,7 +1,7 @@
 //! Compares snapshots, and writes streams.
 
 use super::{Meter, Opened};
-use cluster::config::{Origin, Snapshot};
+use cluster::config::{Origin, Snapshot, Work};
 use fs::transfer::record::{Path, Subject, Version};
 use fs::transfer::{Difference, Scope};
 use fs::{FileKind, FsError};
@@ -96,6 +96,11 @@ impl Opened {
         meter: &Meter,
     ) -> Outcome<Vec<DifferenceLine>> {
         let (from, to) = (self.side(from.as_deref()).await?, self.side(to.as_deref()).await?);
+        let mut holds = Vec::new();
+        // Nothing may keep a snapshot of the present beyond the comparison.
+        for side in [&from.1, &to.1].into_iter().filter(|side| side.passing_for().is_none()) {
+            holds.push(self.hold(side, Work::Diff).await);
+        }
         self.require_directory(&from.1, &scope.dir).await?;
         self.require_directory(&to.1, &scope.dir).await?;
         let differences = self.fs.diff(&from.1, &to.1, scope, &mut |text, done, total| meter.set(text, done, total)).await;
@@ -147,7 +152,9 @@ impl Opened {
         meter: &Meter,
     ) -> Outcome<u64> {
         let Stream { from, scope, position, .. } = stream;
+        let mut holds = Vec::new();
         for snapshot in from.iter().chain([&stream.to]) {
+            holds.push(self.hold(snapshot, Work::Send).await);
             self.require_directory(snapshot, &scope.dir).await?;
         }
         let is_replica = matches!(stream.to.title.origin, Origin::Replication(_));

@@ -37,6 +37,9 @@ impl Opened {
         let mut replicas = own();
         replicas.retain(|own| matches!(own.title.origin, Origin::Received { is_replica: true, .. }));
         self.delete(replicas.iter().rev().skip(REPLICAS_KEPT)).await?;
+        let all = self.snapshots();
+        let from = subject.from.as_ref().and_then(|from| all.shown().find(|own| own.title.uuid == from.uuid));
+        self.node.note_common(self.id, from, &taken).await?;
         Ok(taken.title.name)
     }
 }

@@ -1,7 +1,7 @@
 //! The orders and the reports of `pulsar snapshot`.
 
 use cluster::VecSet;
-use cluster::config::{Cut, Schedule, Snapshots};
+use cluster::config::{Cut, Schedule, Snapshots, TimeOfDay};
 use serde::{Deserialize, Serialize};
 
 /// An order for the snapshots of one file system.
@@ -22,8 +22,24 @@ pub enum SnapshotOrder {
         /// Only report the consequences.
         dry_run: bool,
     },
-    /// Set or remove the schedule.
+    /// Set or pause the schedule. Its time of day stays.
     Schedule(Option<Schedule>),
+    /// Set the schedule with its time of day. An older daemon would ignore a field for that.
+    ScheduleAt(Schedule, TimeOfDay),
+    /// Hold some, so that nothing deletes them.
+    Hold {
+        /// Names, and ranges such as `A..B`.
+        names: Vec<String>,
+        /// The name of the hold.
+        tag: String,
+    },
+    /// End such holds.
+    Release {
+        /// Names, and ranges such as `A..B`.
+        names: Vec<String>,
+        /// The name of the hold.
+        tag: String,
+    },
 }
 
 /// The snapshots of a file system.
@@ -37,8 +53,17 @@ pub struct SnapshotList {
     pub held_bytes: Option<u64>,
     /// Whether deleted snapshots still hold space.
     pub is_freeing: bool,
-    /// The schedule, if there is one.
+    /// Whether the cluster has deleted all of those by itself.
+    #[serde(default)]
+    pub is_freeing_unasked: bool,
+    /// The schedule, unless there is none or it is paused.
     pub schedule: Option<Schedule>,
+    /// The schedule that an administrator has paused.
+    #[serde(default)]
+    pub paused_schedule: Option<Schedule>,
+    /// The time at which the schedule's days begin, unless that is midnight in UTC.
+    #[serde(default)]
+    pub at: Option<TimeOfDay>,
 }
 
 /// One snapshot.
@@ -54,6 +79,27 @@ pub struct SnapshotStatus {
     pub frees_bytes: Option<u64>,
     /// The target of the replication that needs it.
     pub held_by: Option<String>,
+    /// The tags under which administrators hold it.
+    #[serde(default)]
+    pub holds: Vec<String>,
+    /// The running work that holds it, such as `mount on n2`.
+    #[serde(default)]
+    pub used_by: Vec<String>,
+    /// Whether the schedule has taken it, and so deletes it.
+    #[serde(default)]
+    pub is_scheduled: bool,
+    /// The time at which the cluster deletes it unless somebody holds it, in seconds since 1970.
+    #[serde(default)]
+    pub expires: Option<u64>,
+    /// Whether it may be the last one that this site shares with another. It gets its date when both have a later one.
+    #[serde(default)]
+    pub is_common: bool,
+}
+
+/// The names of some snapshots, for a message.
+pub(crate) fn names_of(snapshots: &Snapshots, numbers: &VecSet<Cut>) -> String {
+    let chosen = snapshots.shown().filter(|snapshot| numbers.contains(&snapshot.number));
+    Vec::from_iter(chosen.map(|snapshot| &*snapshot.title.name)).join(", ")
 }
 
 /// Finds the snapshots that names and ranges mean. A range includes its ends, and may lack one of them.

@@ -125,7 +125,12 @@ impl SpaceUse {
 
     /// Whether a schedule of snapshots pauses.
     pub(crate) fn is_short(&self) -> bool {
-        self.size_bytes.saturating_sub(self.used_bytes) < self.size_bytes / 20
+        self.lack() > 0
+    }
+
+    /// The bytes that must become free before a schedule continues.
+    pub(crate) fn lack(&self) -> u64 {
+        (self.size_bytes / 20).saturating_sub(self.size_bytes.saturating_sub(self.used_bytes))
     }
 
     fn is_full(&self) -> bool {

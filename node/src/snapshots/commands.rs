@@ -1,18 +1,34 @@
-//! `pulsar snapshot create`, `list`, `delete` and `schedule`.
+//! `pulsar snapshot create`, `list`, `delete`, `hold`, `release` and `schedule`.
 
-use super::schedule::{self, name_at};
+use super::schedule::{self, Periods, name_at};
 use crate::failure::{Context, Failure, Outcome, bail};
 use crate::node::{Answers, Node, tell};
 use crate::report::answer::Answer;
 use crate::report::size::human;
-use crate::report::snapshots::{SnapshotList, SnapshotOrder, SnapshotStatus, select};
-use crate::report::status::{BLOCK, SCHEMA_VERSION};
-use cluster::config::{Level, Origin, Schedule, Snapshot, SnapshotCommand};
+use crate::report::snapshots::{SnapshotList, SnapshotOrder, SnapshotStatus, names_of, select};
+use crate::report::status::{BLOCK, SCHEMA_VERSION, node_name};
+use cluster::VecSet;
+use cluster::config::{
+    Cut, Expiry, Level, Life, Origin, RetentionCommand, Schedule, Snapshot, SnapshotCommand, Snapshots, TimeOfDay, Work,
+};
 use cluster::ids::hex;
 use std::sync::Arc;
 
 /// The other places are for snapshots by hand, and for replications.
 const SCHEDULED_MAX: u32 = 200;
+
+fn find(fs: &str, all: &Snapshots, names: &[String]) -> Outcome<VecSet<Cut>> {
+    select(all, names).map_err(|why| Failure::new(format!("{fs} {why}; see 'pulsar snapshot list {fs}'")))
+}
+
+fn word(work: Work) -> &'static str {
+    match work {
+        Work::Send => "send",
+        Work::Restore => "restore",
+        Work::Diff => "diff",
+        Work::Mount => "mount",
+    }
+}
 
 impl Node {
     /// Carries out an order for the snapshots of a file system.
@@ -24,18 +40,23 @@ impl Node {
         match order {
             SnapshotOrder::Create(name) => {
                 let name = name.unwrap_or_else(|| name_at(self.wall_seconds()));
-                Ok(Answer::done(format!("{fs}@{}", self.take_snapshot(fs, name, Origin::Manual, None).await?.title.name)))
+                Ok(Answer::done(format!("{fs}@{}", self.take_snapshot(fs, name, Origin::Manual, None, None).await?.title.name)))
             }
             SnapshotOrder::List { with_space } => self.list_snapshots(fs, with_space, answers).await.map(Answer::Snapshots),
             SnapshotOrder::Delete { names, dry_run } => self.delete_named(fs, &names, dry_run, answers).await.map(Answer::done),
-            SnapshotOrder::Schedule(schedule) => self.set_schedule(fs, schedule).await.map(Answer::done),
+            SnapshotOrder::Schedule(None) => self.pause_schedule(fs).await.map(Answer::done),
+            SnapshotOrder::Schedule(Some(schedule)) => self.set_schedule(fs, schedule, None).await.map(Answer::done),
+            SnapshotOrder::ScheduleAt(schedule, at) => self.set_schedule(fs, schedule, Some(at)).await.map(Answer::done),
+            SnapshotOrder::Hold { names, tag } => self.hold_named(fs, &names, tag).await.map(Answer::done),
+            SnapshotOrder::Release { names, tag } => self.release_named(fs, &names, tag).await.map(Answer::done),
         }
     }
 
     async fn list_snapshots(&self, name: &str, with_space: bool, answers: &Answers) -> Outcome<SnapshotList> {
         let (id, fs) = self.filesystem(name).await?;
         let config = self.config();
-        let all = config.snapshots_of(id);
+        let (all, retention) = (config.snapshots_of(id), config.retention_of(id));
+        let user = |(Life(node, _), work)| format!("{} on {}", word(work), node_name(&config, node));
         let held = if with_space { Some(fs.held(&mut tell(answers)).await) } else { None };
         let held = held.transpose().context(|| format!("cannot count the blocks of the snapshots of {name}; try --no-space"))?;
         let frees = |numbers| held.as_ref().map(|held| held.freed_by(&numbers, all) * BLOCK);
@@ -45,13 +66,21 @@ impl Node {
             taken: snapshot.title.taken,
             frees_bytes: frees([snapshot.number].into()),
             held_by: all.holder(snapshot).map(String::from),
+            holds: retention.tags_of(snapshot.number).map(String::from).collect(),
+            used_by: VecSet::from_iter(retention.work_on(snapshot.number).map(user)).to_vec(),
+            is_scheduled: snapshot.title.origin == Origin::Schedule,
+            expires: config.expiry_of(id, snapshot),
+            is_common: config.end_of(id, snapshot) == Some(Expiry::AfterNext),
         };
         Ok(SnapshotList {
             schema_version: SCHEMA_VERSION,
             snapshots: all.shown().map(status).collect(),
             held_bytes: frees(all.shown().map(|snapshot| snapshot.number).collect()),
             is_freeing: all.unswept.is_some(),
+            is_freeing_unasked: all.unswept.is_some() && config.level >= Level::HOLDS && !retention.owes_space,
             schedule: all.schedule,
+            paused_schedule: retention.paused,
+            at: retention.at.clone(),
         })
     }
 
@@ -59,19 +88,27 @@ impl Node {
         let (id, fs) = self.filesystem(name).await?;
         let config = self.config();
         let all = config.snapshots_of(id);
-        let numbers =
-            select(all, names).map_err(|why| Failure::new(format!("{name} {why}; see 'pulsar snapshot list {name}'")))?;
+        let numbers = find(name, all, names)?;
         let chosen = Vec::from_iter(all.shown().filter(|snapshot| numbers.contains(&snapshot.number)));
         if let Some((held, target)) = chosen.iter().find_map(|snapshot| Some((&snapshot.title.name, all.holder(snapshot)?))) {
             let remedy = format!("leave it out, or run 'pulsar replicate remove {name} {target}' first");
             bail!("nothing was deleted: the replication to {target} needs {held}; {remedy}");
         }
-        let list = Vec::from_iter(chosen.iter().map(|snapshot| &*snapshot.title.name)).join(", ");
+        let tagged = |snapshot: &Snapshot| config.retention_of(id).tags_of(snapshot.number).next();
+        if let Some((held, tag)) = chosen.iter().find_map(|snapshot| Some((&snapshot.title.name, tagged(snapshot)?))) {
+            let remedy = format!("leave it out, or run 'pulsar snapshot release {name}@{held} --tag {tag}' first");
+            bail!("nothing was deleted: {held} has the hold {tag}; {remedy}");
+        }
+        let list = names_of(all, &numbers);
         if dry_run {
             let held = fs.held(&mut tell(answers)).await.context(|| format!("cannot count the blocks of {list}"))?;
             return Ok(format!("this would delete {list}, and free {}", human(held.freed_by(&numbers, all) * BLOCK)));
         }
-        self.delete_snapshots(id, numbers).await?;
+        if config.level < Level::HOLDS {
+            self.delete_snapshots(id, numbers).await?;
+        } else {
+            self.change_retention(id, RetentionCommand::Delete(numbers)).await?;
+        }
         Ok(match self.free_deleted(name, &mut tell(answers)).await {
             Ok(0) => format!("deleted {list}"),
             Ok(skipped) => format!("deleted {list}; {skipped} damaged files keep their old blocks: run 'pulsar fsck {name}'"),
@@ -79,21 +116,60 @@ impl Node {
         })
     }
 
-    async fn set_schedule(self: &Arc<Self>, name: &str, schedule: Option<Schedule>) -> Outcome<String> {
+    async fn hold_named(&self, name: &str, names: &[String], tag: String) -> Outcome<String> {
+        let ((id, _), config) = (self.filesystem(name).await?, self.config());
+        let numbers = find(name, config.snapshots_of(id), names)?;
+        let text = format!("holding {} under the tag {tag}", names_of(config.snapshots_of(id), &numbers));
+        self.require(Level::HOLDS).await?;
+        self.change_retention(id, RetentionCommand::Hold(numbers, tag)).await.map(|()| text)
+    }
+
+    async fn release_named(&self, name: &str, names: &[String], tag: String) -> Outcome<String> {
+        let ((id, _), config) = (self.filesystem(name).await?, self.config());
+        let all = config.snapshots_of(id);
+        let mut numbers = find(name, all, names)?;
+        numbers.retain(|number| config.retention_of(id).tags_of(*number).any(|own| own == tag));
+        if numbers.is_empty() {
+            bail!("none of these snapshots has the hold {tag:?}; 'pulsar snapshot list {name}' shows the tags for --tag");
+        }
+        self.change_retention(id, RetentionCommand::Release(numbers.clone(), tag)).await?;
+        let surplus = Periods::of(&config, id).map(|periods| periods.surplus(&schedule::taken(all))).unwrap_or_default();
+        let has_expired = |own| config.expiry_of(id, own).is_some_and(|date| date <= self.wall_seconds());
+        let (text, after) = (format!("released {}", names_of(all, &numbers)), self.config());
+        numbers.retain(|cut| surplus.contains(cut) || all.numbered(*cut).is_some_and(has_expired));
+        numbers.retain(|cut| !after.retention_of(id).holds(*cut));
+        Ok(if numbers.is_empty() { text } else { format!("{text}; the cluster now deletes {}", names_of(all, &numbers)) })
+    }
+
+    async fn pause_schedule(&self, name: &str) -> Outcome<String> {
         let (id, _) = self.filesystem(name).await?;
-        let Some(Schedule { hourly, daily, weekly, monthly, .. }) = schedule else {
-            if self.config().snapshots_of(id).schedule.is_some() {
-                self.change_snapshots(id, SnapshotCommand::Schedule(None)).await?;
+        if self.config().snapshots_of(id).schedule.is_some() {
+            // A cluster with an older node can only forget the schedule.
+            match self.require(Level::HOLDS).await {
+                Ok(()) => self.change_retention(id, RetentionCommand::Pause).await?,
+                Err(_) => self.change_snapshots(id, SnapshotCommand::Schedule(None)).await?,
             }
-            return Ok(format!("{name} has no schedule; its snapshots stay until you delete them"));
-        };
+        }
+        Ok(match self.config().retention_of(id).paused {
+            Some(_) => format!("the schedule of {name} is paused: it takes and deletes no snapshots until --on"),
+            None => format!("{name} has no schedule; its snapshots stay until you delete them"),
+        })
+    }
+
+    async fn set_schedule(self: &Arc<Self>, name: &str, schedule: Schedule, at: Option<TimeOfDay>) -> Outcome<String> {
+        let ((id, _), Schedule { hourly, daily, weekly, monthly, .. }) = (self.filesystem(name).await?, schedule);
         let sum: u32 = [hourly, daily, weekly, monthly].into_iter().map(u32::from).sum();
         if !(1..=SCHEDULED_MAX).contains(&sum) {
-            bail!("a schedule keeps 1 to {SCHEDULED_MAX} snapshots in all, not {sum}; --off removes it");
+            bail!("a schedule keeps 1 to {SCHEDULED_MAX} snapshots in all, not {sum}; --off pauses it");
         }
-        self.require(Level::SNAPSHOTS).await?;
-        self.change_snapshots(id, SnapshotCommand::Schedule(schedule)).await?;
-        let text = format!("{name} keeps {hourly} hourly, {daily} daily, {weekly} weekly and {monthly} monthly snapshots");
+        self.require(if at.is_some() { Level::HOLDS } else { Level::SNAPSHOTS }).await?;
+        if self.config().level < Level::HOLDS {
+            self.change_snapshots(id, SnapshotCommand::Schedule(Some(schedule))).await?;
+        } else {
+            self.change_retention(id, RetentionCommand::Schedule(schedule, at)).await?;
+        }
+        let at = self.config().retention_of(id).at.as_ref().map(|at| format!("; its days begin at {at}")).unwrap_or_default();
+        let text = format!("{name} keeps {hourly} hourly, {daily} daily, {weekly} weekly and {monthly} monthly snapshots{at}");
         // `status` measures a schedule's delay from its last snapshot. So only this command can tell that the first one fails.
         Ok(match self.follow_schedule(name).await {
             Err(why) if schedule::own(self.config().snapshots_of(id)).next().is_none() => {

@@ -1,9 +1,9 @@
-//! Decides when a schedule takes a snapshot, and which ones it keeps. All periods are in UTC.
+//! Decides when a schedule takes a snapshot, and which ones it keeps.
 //!
 //! Invariant: it counts only periods that have a snapshot. So a long pause or a wrong clock deletes no more than usual.
 
-use cluster::config::{Cut, Origin, Schedule, Snapshot, Snapshots};
-use cluster::{VecMap, VecSet};
+use cluster::config::{Config, Cut, Origin, Schedule, Snapshot, Snapshots, TimeOfDay};
+use cluster::{FsId, VecMap, VecSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 const HOUR: u64 = 3600;
@@ -28,14 +28,14 @@ impl Period {
     }
 
     /// A number that is the same throughout one period, and grows with the next.
-    fn number(self, time: u64) -> u64 {
+    fn number(self, time: u64, at: &TimeOfDay) -> u64 {
         match self {
-            Period::Hour => time / HOUR,
-            Period::Day => time / DAY,
+            Period::Hour => time.saturating_sub(at.last(time) % HOUR) / HOUR,
+            Period::Day => at.day(time),
             // 1970 began on a Thursday, and a week begins on Monday.
-            Period::Week => (time / DAY + 3) / 7,
+            Period::Week => (at.day(time) + 3) / 7,
             Period::Month => {
-                let year_and_month = name_at(time).into_bytes().into_iter().filter(u8::is_ascii_digit).take(6);
+                let year_and_month = name_at(at.day(time) * DAY).into_bytes().into_iter().filter(u8::is_ascii_digit).take(6);
                 year_and_month.fold(0, |number, digit| 10 * number + u64::from(digit - b'0'))
             }
         }
@@ -61,48 +61,93 @@ pub(crate) fn own(snapshots: &Snapshots) -> impl DoubleEndedIterator<Item = &Sna
     snapshots.all.iter().filter(|snapshot| snapshot.title.origin == Origin::Schedule)
 }
 
-fn shortest(snapshots: &Snapshots) -> Option<Period> {
-    Period::of(snapshots.schedule?).next().map(|(period, _)| period)
+/// The numbers of those snapshots, each with its time.
+pub(crate) fn taken(snapshots: &Snapshots) -> Vec<(Cut, u64)> {
+    own(snapshots).map(|own| (own.number, own.title.taken)).collect()
 }
 
-/// Whether the current period lacks its snapshot.
-pub(crate) fn is_due(snapshots: &Snapshots, now: u64) -> bool {
-    shortest(snapshots).is_some_and(|period| own(snapshots).all(|own| period.number(own.title.taken) != period.number(now)))
+/// A schedule with its time of day. Its functions take snapshots as numbers with their times, oldest first.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Periods {
+    /// The numbers to keep.
+    pub schedule: Schedule,
+    /// Each day, week and month begins at this time, and each hour at its minute.
+    pub at: TimeOfDay,
+}
+
+impl Periods {
+    /// Those of a file system, unless it has no schedule or a paused one.
+    pub fn of(config: &Config, fs: FsId) -> Option<Periods> {
+        Some(Periods { schedule: config.snapshots_of(fs).schedule?, at: config.retention_of(fs).at.clone().unwrap_or_default() })
+    }
+
+    /// Whether the current period lacks its snapshot.
+    pub(crate) fn is_due(&self, taken: &[(Cut, u64)], now: u64) -> bool {
+        let Some((shortest, _)) = Period::of(self.schedule).next() else { return false };
+        let current = shortest.number(now, &self.at);
+        taken.iter().all(|(_, time)| shortest.number(*time, &self.at) != current)
+    }
+
+    /// The snapshots that the schedule no longer keeps. It keeps the first one of each period, and the newest.
+    pub fn surplus(&self, taken: &[(Cut, u64)]) -> VecSet<Cut> {
+        let mut surplus = VecSet::from_iter(taken.iter().rev().skip(1).map(|(number, _)| *number));
+        for (period, kept) in Period::of(self.schedule) {
+            let mut firsts = VecMap::new();
+            taken.iter().for_each(|(number, time)| _ = firsts.entry(period.number(*time, &self.at)).or_insert(*number));
+            // The order of the cuts counts, because a clock may have been far ahead.
+            VecSet::from_iter(firsts.into_values()).iter().rev().take(kept.into()).for_each(|first| _ = surplus.remove(first));
+        }
+        surplus
+    }
+
+    /// The snapshots that a change to these periods costs now. The old ones would keep them.
+    pub fn cost(&self, old: Option<&Periods>, taken: &[(Cut, u64)], now: u64) -> VecSet<Cut> {
+        let next = |periods: &Periods| {
+            let due = periods.is_due(taken, now).then_some((Cut(u32::MAX), now));
+            periods.surplus(&Vec::from_iter(taken.iter().copied().chain(due)))
+        };
+        &next(self) - &old.map(next).unwrap_or_default()
+    }
 }
 
 /// The age of the last snapshot, if the schedule has missed a whole period since.
 pub(crate) fn lateness(snapshots: &Snapshots, now: u64) -> Option<u64> {
-    let (period, age) = (shortest(snapshots)?, now.saturating_sub(own(snapshots).next_back()?.title.taken));
+    let (period, _) = Period::of(snapshots.schedule?).next()?;
+    let age = now.saturating_sub(own(snapshots).next_back()?.title.taken);
     (age > 2 * period.seconds_max()).then_some(age)
 }
 
-/// The snapshots that the schedule no longer keeps. It keeps the first one of each period.
-pub(crate) fn expired(snapshots: &Snapshots) -> VecSet<Cut> {
-    let Some(schedule) = snapshots.schedule else { return VecSet::new() };
-    let mut expired = VecSet::from_iter(own(snapshots).rev().skip(1).map(|own| own.number));
-    for (period, kept) in Period::of(schedule) {
-        let mut firsts = VecMap::new();
-        own(snapshots).for_each(|own| _ = firsts.entry(period.number(own.title.taken)).or_insert(own.number));
-        // The order of the cuts counts, because a clock may have been far ahead.
-        VecSet::from_iter(firsts.into_values()).iter().rev().take(kept.into()).for_each(|first| _ = expired.remove(first));
+/// Chooses the oldest snapshots whose deletion frees enough, and spares each that is not needed for that.
+pub(crate) fn sacrifice(candidates: &[Cut], is_enough: impl Fn(&VecSet<Cut>) -> bool) -> Option<VecSet<Cut>> {
+    let mut chosen = Some(VecSet::from_iter(candidates.iter().copied())).filter(&is_enough)?;
+    for newest in candidates.iter().rev() {
+        chosen.remove(newest);
+        if !is_enough(&chosen) {
+            chosen.insert(*newest);
+        }
     }
-    expired
+    Some(chosen)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cluster::config::Title;
+    use cluster::config::{Title, Zone};
 
     /// 2026-12-25T22:00:00Z.
     const START: u64 = 1_798_236_000;
 
     fn run(snapshots: &mut Snapshots, times: impl Iterator<Item = u64>) {
+        run_at(TimeOfDay::default(), snapshots, times);
+    }
+
+    fn run_at(at: TimeOfDay, snapshots: &mut Snapshots, times: impl Iterator<Item = u64>) {
+        let periods = Periods { schedule: snapshots.schedule.unwrap(), at };
         for now in times {
-            if is_due(snapshots, now) {
+            if periods.is_due(&taken(snapshots), now) {
                 snapshots.add(now, Title { name: name_at(now), taken: now, origin: Origin::Schedule, ..Title::default() });
             }
-            snapshots.delete(&expired(snapshots));
+            snapshots.delete(&periods.surplus(&taken(snapshots)));
         }
     }
 
@@ -120,6 +165,36 @@ mod tests {
         let expected = days.into_iter().chain(["2027-01-07T21", "2027-01-07T22"]).map(|hour| format!("{hour}.00.00Z"));
         assert_eq!(names(&snapshots)[1..], Vec::from_iter(expected));
         assert_eq!(names(&snapshots)[0], "manual");
+    }
+
+    #[test]
+    fn periods_begin_at_the_local_time() {
+        let schedule = Some(Schedule { hourly: 1, daily: 1, weekly: 1, monthly: 1, ..Schedule::default() });
+        let mut snapshots = Snapshots { schedule, ..Snapshots::default() };
+        let zone = Zone::with_rule("Australia/Sydney", "AEST-10AEDT,M10.1.0,M4.1.0/3").unwrap();
+        run_at(TimeOfDay { minute: 150, zone }, &mut snapshots, (START..=START + 13 * DAY).step_by(900));
+        let hours = ["2026-12-31T15", "2027-01-03T15", "2027-01-07T15", "2027-01-07T21"];
+        assert_eq!(names(&snapshots), hours.map(|hour| format!("{hour}.30.00Z")));
+    }
+
+    #[test]
+    fn a_change_costs_only_its_own_deletions() {
+        let keeping = |daily| Periods { schedule: Schedule { daily, ..Schedule::default() }, ..Periods::default() };
+        let taken = [1, 2, 3].map(|day| (Cut(day), u64::from(day) * DAY));
+        let cost = |daily, day| keeping(daily).cost(Some(&keeping(3)), &taken, day * DAY).to_vec();
+        assert_eq!([cost(3, 3), cost(3, 4), cost(9, 4)], [[]; 3]);
+        assert_eq!([cost(2, 3), cost(2, 4)], [[Cut(1)], [Cut(2)]]);
+    }
+
+    /// Snapshots 2 and 3 share a large file, and snapshot 4 has one of its own.
+    #[test]
+    fn a_lack_costs_only_useful_deletions() {
+        let frees = |cuts: &VecSet<Cut>| {
+            cuts.len()
+                + 100 * (usize::from(cuts.contains(&Cut(2)) && cuts.contains(&Cut(3))) + usize::from(cuts.contains(&Cut(4))))
+        };
+        let chosen = |lack| sacrifice(&[1, 2, 3, 4].map(Cut), |cuts| frees(cuts) >= lack);
+        assert_eq!([50, 150, 250].map(chosen), [Some([2, 3].map(Cut).into()), Some([2, 3, 4].map(Cut).into()), None]);
     }
 
     #[test]

@@ -3,12 +3,14 @@
 //! Each node settles its own shares. The lowest node that is up does the rest. Each job of each file system has a task of its own,
 //! so a long sweep delays no scheduled snapshot.
 
-use crate::failure::{Context, Outcome};
+use crate::failure::{Context, Outcome, bail};
 use crate::node::Node;
 use crate::report::events::Kind;
-use crate::report::status::SpaceUse;
-use crate::snapshots::{Task, schedule};
-use cluster::config::{Config, Cut, Level, Origin, Snapshots};
+use crate::report::snapshots::names_of;
+use crate::report::status::{BLOCK, SpaceUse};
+use crate::snapshots::Task;
+use crate::snapshots::schedule::{self, Periods};
+use cluster::config::{Config, Cut, Level, Life, Origin, RetentionCommand, Snapshots};
 use cluster::{FsId, VecMap, VecSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +24,8 @@ const PAUSE: Duration = Duration::from_secs(4);
 /// The pause after a failure.
 const RETRY: Duration = Duration::from_secs(15);
 const RETRY_MAX: Duration = Duration::from_secs(600);
+/// How long the holds of an incarnation outlast it. A mount survives a restart, and all work survives a short absence.
+const HOLDS_OUTLAST: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Job {
@@ -30,6 +34,8 @@ enum Job {
     Abandon,
     Sweep,
     Count,
+    Expire,
+    Release,
 }
 
 /// The passing snapshots whose daemons have ended.
@@ -38,8 +44,19 @@ fn abandoned(config: &Config, snapshots: &Snapshots) -> VecSet<Cut> {
     abandoned.map(|snapshot| snapshot.number).collect()
 }
 
+/// The snapshots whose date has come, and that nobody holds.
+fn expired(config: &Config, id: FsId, now: u64) -> VecSet<Cut> {
+    let due = config.snapshots_of(id).shown().filter(|snapshot| config.expiry_of(id, snapshot).is_some_and(|date| date <= now));
+    due.map(|snapshot| snapshot.number).filter(|number| !config.retention_of(id).holds(*number)).collect()
+}
+
+/// The incarnations that have ended, but still hold snapshots.
+fn ended_holders(config: &Config, id: FsId) -> Vec<Life> {
+    config.retention_of(id).work.keys().copied().filter(|life| config.has_ended(*life)).collect()
+}
+
 impl Job {
-    const ALL: [Job; 5] = [Job::Settle, Job::Schedule, Job::Abandon, Job::Sweep, Job::Count];
+    const ALL: [Job; 7] = [Job::Settle, Job::Schedule, Job::Abandon, Job::Sweep, Job::Count, Job::Expire, Job::Release];
 
     fn is_due(self, node: &Node, config: &Config, id: FsId) -> bool {
         let snapshots = config.snapshots_of(id);
@@ -50,6 +67,8 @@ impl Job {
             Job::Abandon => !abandoned(config, snapshots).is_empty(),
             Job::Sweep => snapshots.unswept.is_some(),
             Job::Count => snapshots.ledger.is_some(),
+            Job::Expire => !expired(config, id, node.wall_seconds()).is_empty(),
+            Job::Release => !ended_holders(config, id).is_empty(),
         }
     }
 
@@ -65,6 +84,8 @@ impl Job {
             Job::Abandon => "delete the hidden snapshots",
             Job::Sweep => "free the space of deleted snapshots",
             Job::Count => "count the quotas",
+            Job::Expire => "delete the expired snapshots",
+            Job::Release => "release the snapshots that a former daemon holds",
         }
     }
 
@@ -91,39 +112,77 @@ impl Job {
                 let _turn = Task::Quotas.turn(id, &fs, quiet).await?;
                 node.complete_accounts(id, &fs, quiet).await
             }
+            Job::Expire => {
+                let expired = expired(&node.config(), id, node.wall_seconds());
+                node.delete_aloud(id, expired, false, |list| format!("{name} has deleted its expired snapshots: {list}")).await
+            }
+            Job::Release => {
+                let ended = ended_holders(&node.config(), id);
+                sleep(HOLDS_OUTLAST).await;
+                for life in ended {
+                    node.change_retention(id, RetentionCommand::Work(life, VecSet::new())).await?;
+                }
+                Ok(())
+            }
         }
     }
 }
 
 impl Node {
+    /// Deletes snapshots, and names them in an event.
+    async fn delete_aloud(
+        &self,
+        id: FsId,
+        numbers: VecSet<Cut>,
+        warns: bool,
+        text: impl FnOnce(String) -> String,
+    ) -> Outcome<()> {
+        let before = self.config();
+        self.delete_snapshots(id, numbers.clone()).await?;
+        let gone = VecSet::from_iter(numbers.into_iter().filter(|cut| self.config().snapshots_of(id).numbered(*cut).is_none()));
+        if !gone.is_empty() {
+            self.events().add(Kind::Task, warns, text(names_of(before.snapshots_of(id), &gone)));
+        }
+        Ok(())
+    }
+
     pub(crate) async fn follow_schedule(self: &Arc<Self>, name: &str) -> Outcome<()> {
         let (id, fs) = self.filesystem(name).await?;
         let (config, now) = (self.config(), self.wall_seconds());
-        let snapshots = config.snapshots_of(id);
-        self.delete_snapshots(id, schedule::expired(snapshots)).await?;
-        let (is_due, may_delete) =
-            (schedule::is_due(snapshots, now), snapshots.schedule.is_some_and(|own| own.deletes_when_full));
+        let Some(periods) = Periods::of(&config, id) else { return Ok(()) };
+        let taken = schedule::taken(config.snapshots_of(id));
+        self.delete_snapshots(id, periods.surplus(&taken)).await?;
+        let (is_due, may_delete) = (periods.is_due(&taken, now), periods.schedule.deletes_when_full);
         if !is_due && !may_delete {
             return Ok(());
         }
+        // The free space must be newer than the news of a sweep's end.
+        let config = self.config();
         let usage = fs.disk().usage().await.context(|| "the free space is unknown".into())?;
-        if !SpaceUse::of(usage).is_short() {
+        let (snapshots, lack) = (config.snapshots_of(id), SpaceUse::of(usage).lack());
+        if lack == 0 {
             if is_due {
-                self.take_snapshot(name, schedule::name_at(now), Origin::Schedule, None).await?;
+                self.take_snapshot(name, schedule::name_at(now), Origin::Schedule, None, None).await?;
             }
             return Ok(());
         }
-        // The last deletion may free enough, and the newest snapshot always stays.
-        let oldest = schedule::own(snapshots).rev().skip(1).last().filter(|_| may_delete && !usage.is_partial);
-        match oldest {
-            _ if snapshots.unswept.is_some() => Ok(()),
-            Some(oldest) => {
-                let text = format!("{name} lacks space, so its schedule deletes snapshot {}", oldest.title.name);
-                self.events().add(Kind::Task, true, text);
-                self.delete_snapshots(id, [oldest.number].into()).await
-            }
-            None => Err("it pauses").context(|| "less than 5 % of the space is free".into()),
+        // The last deletion may free enough.
+        if snapshots.unswept.is_some() {
+            return Ok(());
         }
+        // The newest snapshot always stays.
+        let older = schedule::own(snapshots).rev().skip(1).map(|own| own.number);
+        let candidates = VecSet::from_iter(older.filter(|number| !config.retention_of(id).holds(*number)));
+        if !may_delete || usage.is_partial || candidates.is_empty() {
+            bail!("less than 5 % of the space is free: it pauses");
+        }
+        let held = fs.held(&mut |_, _, _| {}).await.context(|| "cannot count the blocks of the snapshots".into())?;
+        // The count can take long, and users may have made room meanwhile.
+        let lack = lack.min(SpaceUse::of(fs.disk().usage().await.context(|| "the free space is unknown".into())?).lack());
+        let Some(chosen) = schedule::sacrifice(&candidates, |numbers| held.freed_by(numbers, snapshots) * BLOCK >= lack) else {
+            bail!("less than 5 % of the space is free, and its snapshots hold too little to change that: it pauses");
+        };
+        self.delete_aloud(id, chosen, true, |list| format!("{name} lacks space, so its schedule deletes snapshot {list}")).await
     }
 
     /// Runs the jobs until the node stops.

@@ -71,7 +71,7 @@ pub(super) async fn open(fs: &FileSystem, snapshot: &Snapshot) -> fs::Result<Fil
 }
 
 pub(super) async fn take(node: Arc<Node>, number: u64) -> Result<Snapshot, String> {
-    node.take_snapshot(FS_NAME, format!("s{number}"), Origin::Manual, None).await.map_err(|e| e.message)
+    node.take_snapshot(FS_NAME, format!("s{number}"), Origin::Manual, None, None).await.map_err(|e| e.message)
 }
 
 pub(super) async fn delete(node: &Node, numbers: impl IntoIterator<Item = Cut>) -> Result<(), String> {

@@ -73,10 +73,7 @@ pub(super) fn filesystem(place: &Place, name: String, yes: bool, dry_run: bool) 
 pub(super) fn set(place: &Place, name: String, setting: FsSetting, yes: bool, dry_run: bool) -> Outcome<u8> {
     let may_ask = !yes && !dry_run && std::io::stdin().is_terminal();
     if may_ask && matches!(setting, FsSetting::Copies(1)) && has_spare_copies(place, &name)? {
-        let typed = ask(&format!("With one copy, file system {name} loses data when any of its disks fails. Continue? [y/N]"))?;
-        if !matches!(typed.to_lowercase().as_str(), "y" | "yes") {
-            bail!("nothing was changed");
-        }
+        confirm(&format!("With one copy, file system {name} loses data when any of its disks fails."))?;
     }
     watch(place, Request::FsSet { fs: name, setting, dry_run })
 }
@@ -84,6 +81,14 @@ pub(super) fn set(place: &Place, name: String, setting: FsSetting, yes: bool, dr
 fn has_spare_copies(place: &Place, name: &str) -> Outcome<bool> {
     let status = expect_answer!(place.client()?.call(Request::Status, CHANGE)?, Answer::Status(status) => status);
     Ok(status.filesystems.iter().any(|fs| fs.name == name && fs.copies > 1))
+}
+
+/// States a consequence, and fails unless the user accepts it.
+pub(super) fn confirm(consequence: &str) -> Outcome<()> {
+    if !matches!(ask(&format!("{consequence} Continue? [y/N]"))?.to_lowercase().as_str(), "y" | "yes") {
+        bail!("nothing was changed");
+    }
+    Ok(())
 }
 
 /// Asks the user to type the name again.

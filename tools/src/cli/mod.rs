@@ -27,8 +27,10 @@ mod restore;
 mod salvage;
 mod send;
 mod snapshot;
+mod snapshot_names;
 mod status;
 mod tasks;
+mod time_of_day;
 mod token;
 mod top;
 mod troupe;
@@ -189,7 +191,7 @@ enum Command {
         #[arg(default_value = "status")]
         verb: Verb,
     },
-    /// Create, list, compare, restore, schedule or delete snapshots
+    /// Create, list, compare, restore, hold, schedule or delete snapshots
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
     /// Limit the space and the files of directories, users and groups

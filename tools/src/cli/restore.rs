@@ -2,9 +2,9 @@
 //!
 //! A restore takes a snapshot of the present. It then applies the stream from that one to the older one, through a mount.
 
-use super::Place;
 use super::cluster::CHANGE;
 use super::send::{ask, ask_text, inner_path, with_stream};
+use super::{Place, snapshot_names};
 use crate::show::json;
 use clap::Args;
 use daemon::control::Request;
@@ -34,10 +34,10 @@ const FLUSH_TIME_MAX: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct DiffArgs {
-    /// Name of the file system
+    /// Name of the file system, or FS@FROM
     fs: String,
     /// The first snapshot
-    from: String,
+    from: Option<String>,
     /// The second snapshot [default: the present]
     to: Option<String>,
     /// Compare only this directory, as a path from the root of the file system
@@ -50,10 +50,10 @@ pub(super) struct DiffArgs {
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct RestoreArgs {
-    /// Name of the file system. This node must have mounted it
+    /// Name of the file system, or FS@SNAPSHOT. This node must have mounted it
     fs: String,
     /// The snapshot to return to
-    snapshot: String,
+    snapshot: Option<PathBuf>,
     /// A file or directory, as a path below the mount point or from the root of the file system [default: all]
     path: Option<PathBuf>,
     /// Only show what would change
@@ -160,6 +160,7 @@ fn print(differences: &[DifferenceLine], as_json: bool) -> Outcome<u8> {
 }
 
 pub(super) fn diff(place: &Place, DiffArgs { fs, from, to, dir, json }: DiffArgs) -> Outcome<u8> {
+    let (fs, from, to) = snapshot_names::sides(&fs, from, to)?;
     let site = Site { client: place.client()?, fs, scope: Scope { dir: inner_path(&dir.unwrap_or_default())?, only: None } };
     print(&site.diff((Some(from), to))?, json)
 }
@@ -177,6 +178,7 @@ fn within<'a>(mut mounts: impl Iterator<Item = &'a Path>, path: &Path) -> Outcom
 }
 
 pub(super) fn restore(place: &Place, RestoreArgs { fs, snapshot, path, dry_run, json: as_json }: RestoreArgs) -> Outcome<u8> {
+    let (fs, snapshot, path) = snapshot_names::with_path(&fs, snapshot, path)?;
     let (client, path) = (place.client()?, path.unwrap_or_else(|| "/".into()));
     let mounts = Vec::from_iter(mounts_of(&client)?.into_iter().filter(|mount| mount.name() == fs));
     let path = within(mounts.iter().map(|mount| mount.dir.as_path()), &path)?;

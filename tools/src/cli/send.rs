@@ -1,6 +1,6 @@
 //! `pulsar send`, and the calls to the daemon that all commands about streams share.
 
-use super::Place;
+use super::{Place, snapshot_names};
 use crate::show::progress::Bar;
 use clap::Args;
 use daemon::control::Request;
@@ -93,6 +93,7 @@ pub(super) fn run(place: &Place, args: SendArgs) -> Outcome<u8> {
         return Err(Failure::new(text).code(EXIT_USAGE));
     }
     let SendArgs { source: (fs, to), from, dir, resume: position } = args;
+    let from = from.map(|from| snapshot_names::within(&fs, &from)).transpose()?;
     let scope = dir.map(|dir| inner_path(&dir)).transpose()?.map(|dir| Scope { dir, only: None });
     with_stream(&place.client()?, Order::Send { fs, from, to, scope, position }, |stream| {
         // The standard output of Rust would split the stream at its newlines.

@@ -1,30 +1,37 @@
 //! `pulsar snapshot`.
 
+mod schedule;
+
 use super::cluster::{CHANGE, say_done};
-use super::{Place, restore};
+use super::{Place, restore, snapshot_names};
 use crate::show::{json, table};
 use clap::{Args, Subcommand};
-use cluster::config::Schedule;
 use cluster::shell::clock::unix_seconds;
 use daemon::control::Request;
-use node::failure::Outcome;
+use node::failure::{Outcome, bail};
+use node::name_at;
 use node::report::answer::Answer;
 use node::report::size::{duration, human};
 use node::report::snapshots::{SnapshotList, SnapshotOrder, SnapshotStatus};
+use node::report::status::SCHEMA_VERSION;
+
+/// The tag of a hold for which the user has named none.
+const USUAL_TAG: &str = "keep";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotCommand {
     /// Take a snapshot. It shows one instant of all nodes, under .snapshots/NAME in each mount
     Create {
-        /// Name of the file system
+        /// Name of the file system, or FS@NAME
         fs: String,
         /// Name of the snapshot [default: the time in UTC]
         name: Option<String>,
     },
-    /// List the snapshots, with the space that a deletion would free
+    /// List the snapshots, with their holds, their expiry, and the space that a deletion would free
+    #[command(visible_alias = "ls")]
     List {
-        /// Name of the file system
-        fs: String,
+        /// Name of the file system, or FS@NAME for one snapshot [default: all]
+        fs: Option<String>,
         /// Leave the space out, which takes longer the more files have changed
         #[arg(long)]
         no_space: bool,
@@ -33,58 +40,56 @@ pub(super) enum SnapshotCommand {
         json: bool,
     },
     /// Delete snapshots, and free their space. This works on a full file system
+    #[command(visible_aliases = ["destroy", "rm"])]
     Delete {
-        /// Name of the file system
-        fs: String,
-        /// A snapshot, or a range with its ends: A..B, ..B or A..
-        #[arg(required = true, value_name = "NAME")]
-        names: Vec<String>,
+        #[command(flatten)]
+        which: Which,
         /// Only show what would be deleted, and the space that this would free
-        #[arg(long)]
+        #[arg(short = 'n', long)]
         dry_run: bool,
     },
-    /// Show or change the schedule, which takes snapshots and deletes its old ones
-    Schedule(ScheduleArgs),
+    /// Hold snapshots, so that no schedule, expiry or 'snapshot delete' deletes them
+    Hold(HoldArgs),
+    /// End holds
+    Release(HoldArgs),
+    /// Show, change or pause the schedule, which takes snapshots and deletes its old ones
+    Schedule(schedule::ScheduleArgs),
     /// List the names that differ between two snapshots, or between one and the present
     Diff(restore::DiffArgs),
     /// Return a file, a directory or all files to a snapshot. A new snapshot keeps the present
+    #[command(visible_alias = "rollback")]
     Restore(restore::RestoreArgs),
 }
 
-#[derive(Debug, Default, Args)]
-pub(super) struct ScheduleArgs {
-    /// Name of the file system
+/// Some snapshots of one file system.
+#[derive(Debug, Args)]
+pub(super) struct Which {
+    /// Name of the file system, or FS@NAME
     fs: String,
-    /// Keep a snapshot for each of the last N hours, or none with 0 [default: as before]
-    #[arg(long, value_name = "N")]
-    hourly: Option<u16>,
-    /// The same for days. They begin at midnight in UTC
-    #[arg(long, value_name = "N")]
-    daily: Option<u16>,
-    /// The same for weeks
-    #[arg(long, value_name = "N")]
-    weekly: Option<u16>,
-    /// The same for months
-    #[arg(long, value_name = "N")]
-    monthly: Option<u16>,
-    /// Below 5 % of free space, delete the oldest scheduled snapshots. Otherwise the schedule pauses
-    #[arg(long)]
-    delete_when_full: bool,
-    /// Remove the schedule. Its snapshots stay
-    #[arg(long, conflicts_with_all = ["hourly", "daily", "weekly", "monthly", "delete_when_full"])]
-    off: bool,
+    /// A snapshot, or a range with its ends: A..B, ..B or A..
+    #[arg(value_name = "NAME")]
+    names: Vec<String>,
 }
 
-impl ScheduleArgs {
-    /// An omitted period stays, because the schedule would delete its snapshots at once.
-    fn change(&self, old: Schedule) -> Schedule {
-        Schedule {
-            hourly: self.hourly.unwrap_or(old.hourly),
-            daily: self.daily.unwrap_or(old.daily),
-            weekly: self.weekly.unwrap_or(old.weekly),
-            monthly: self.monthly.unwrap_or(old.monthly),
-            deletes_when_full: self.delete_when_full,
+#[derive(Debug, Args)]
+pub(super) struct HoldArgs {
+    #[command(flatten)]
+    which: Which,
+    /// A name for the hold, so that several people or scripts can hold one snapshot [default: keep]
+    #[arg(long)]
+    tag: Option<String>,
+}
+
+impl HoldArgs {
+    /// The file system, the snapshots and the tag. ZFS takes `TAG FS@NAME`.
+    fn read(self) -> Outcome<(String, Vec<String>, String)> {
+        let HoldArgs { which: Which { fs: mut first, mut names }, mut tag } = self;
+        let is_of_other = |name: &String| name.split_once('@').is_some_and(|(fs, _)| !fs.is_empty() && fs != first);
+        if tag.is_none() && !first.contains('@') && names.first().is_some_and(is_of_other) {
+            tag = Some(std::mem::replace(&mut first, names.remove(0)));
         }
+        let (fs, names) = snapshot_names::some(&first, names)?;
+        Ok((fs, names, tag.unwrap_or_else(|| USUAL_TAG.into())))
     }
 }
 
@@ -98,11 +103,25 @@ pub(super) fn ask(place: &Place, request: Request) -> Outcome<Answer> {
 
 pub(super) fn run(place: &Place, command: SnapshotCommand) -> Outcome<u8> {
     match command {
-        SnapshotCommand::Create { fs, name } => carry_out(place, fs, SnapshotOrder::Create(name))?,
-        SnapshotCommand::Delete { fs, names, dry_run } => carry_out(place, fs, SnapshotOrder::Delete { names, dry_run })?,
-        SnapshotCommand::List { fs, no_space, json: true } => json(&list(place, fs, !no_space)?)?,
-        SnapshotCommand::List { fs, no_space, .. } => show(&list(place, fs, !no_space)?),
-        SnapshotCommand::Schedule(args) => schedule(place, args)?,
+        SnapshotCommand::Create { fs, name } => match snapshot_names::all(&fs, name)? {
+            (_, names) if names.len() > 1 => return Err(snapshot_names::surplus(&names[1])),
+            (fs, mut names) => carry_out(place, fs, SnapshotOrder::Create(names.pop()))?,
+        },
+        SnapshotCommand::Delete { which, dry_run } => {
+            let (fs, names) = snapshot_names::some(&which.fs, which.names)?;
+            carry_out(place, fs, SnapshotOrder::Delete { names, dry_run })?;
+        }
+        SnapshotCommand::Hold(args) => {
+            let (fs, names, tag) = args.read()?;
+            carry_out(place, fs, SnapshotOrder::Hold { names, tag })?;
+        }
+        SnapshotCommand::Release(args) => {
+            let (fs, names, tag) = args.read()?;
+            carry_out(place, fs, SnapshotOrder::Release { names, tag })?;
+        }
+        SnapshotCommand::List { fs: Some(fs), no_space, json } => list_one(place, &fs, !no_space, json)?,
+        SnapshotCommand::List { fs: None, no_space, json } => list_all(place, !no_space, json)?,
+        SnapshotCommand::Schedule(args) => schedule::run(place, args)?,
         SnapshotCommand::Diff(args) => return restore::diff(place, args),
         SnapshotCommand::Restore(args) => return restore::restore(place, args),
     }
@@ -117,41 +136,85 @@ fn list(place: &Place, fs: String, with_space: bool) -> Outcome<SnapshotList> {
     expect_answer!(ask(place, Request::Snapshots(fs, SnapshotOrder::List { with_space }))?, Answer::Snapshots(list) => Ok(list))
 }
 
-fn schedule(place: &Place, args: ScheduleArgs) -> Outcome<()> {
-    if args.off {
-        return carry_out(place, args.fs, SnapshotOrder::Schedule(None));
+fn list_one(place: &Place, which: &str, with_space: bool, as_json: bool) -> Outcome<()> {
+    let (fs, only) = snapshot_names::split(which);
+    let mut list = list(place, fs.clone(), with_space)?;
+    if let Some(only) = only {
+        list.snapshots.retain(|snapshot| snapshot.name == only);
+        if list.snapshots.is_empty() {
+            bail!("{fs} has no snapshot {only:?}; see 'pulsar snapshot list {fs}'");
+        }
     }
-    let old = list(place, args.fs.clone(), false)?.schedule;
-    if [args.hourly, args.daily, args.weekly, args.monthly] == [None; 4] && !args.delete_when_full {
-        say!("{}", old.map_or_else(|| "no schedule".into(), describe));
-        return Ok(());
+    if as_json {
+        return json(&list);
     }
-    let new = args.change(old.unwrap_or_default());
-    carry_out(place, args.fs, SnapshotOrder::Schedule(Some(new)))
+    show_rows(list.snapshots.iter().map(|snapshot| row(snapshot.name.clone(), snapshot)).collect());
+    notes(&list).for_each(|note| say!("{note}"));
+    Ok(())
 }
 
-fn describe(Schedule { hourly, daily, weekly, monthly, deletes_when_full }: Schedule) -> String {
-    let periods = [("hourly", hourly), ("daily", daily), ("weekly", weekly), ("monthly", monthly)];
-    let options = periods.into_iter().filter(|(_, kept)| *kept > 0).map(|(period, kept)| format!("--{period} {kept}"));
-    format!("schedule: {}", Vec::from_iter(options.chain(deletes_when_full.then(|| "--delete-when-full".into()))).join(" "))
+/// A file system that cannot answer does not hide the others.
+fn list_all(place: &Place, with_space: bool, as_json: bool) -> Outcome<()> {
+    let status = expect_answer!(place.client()?.call(Request::Status, CHANGE)?, Answer::Status(status) => status);
+    let (mut lists, mut failures) = (Vec::new(), Vec::new());
+    for fs in status.filesystems {
+        match list(place, fs.name.clone(), with_space) {
+            Ok(list) => lists.push((fs.name, list)),
+            Err(failure) => failures.push(format!("cannot list {}: {failure}", fs.name)),
+        }
+    }
+    if as_json {
+        let named = lists.iter().map(|(fs, list)| {
+            let mut fields = serde_json::json!(list);
+            fields["fs"] = fs.as_str().into();
+            fields
+        });
+        json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "filesystems": Vec::from_iter(named) }))?;
+    } else {
+        let rows =
+            lists.iter().flat_map(|(fs, list)| list.snapshots.iter().map(move |own| row(format!("{fs}@{}", own.name), own)));
+        show_rows(rows.collect());
+        lists.iter().for_each(|(fs, list)| notes(list).for_each(|note| say!("{fs}: {note}")));
+    }
+    if !failures.is_empty() {
+        bail!("{}", failures.join("; "));
+    }
+    Ok(())
 }
 
-fn show(list: &SnapshotList) {
-    let row = |SnapshotStatus { name, taken, frees_bytes, held_by, .. }: &SnapshotStatus| {
-        let age = format!("{} ago", duration(unix_seconds().saturating_sub(*taken)));
-        let holder = held_by.as_ref().map_or_else(String::new, |target| format!("replicate to {target}"));
-        vec![name.clone(), age, frees_bytes.map_or_else(|| "-".into(), human), holder]
+/// A time as `2026-12-25 22:00`.
+fn date(seconds: u64) -> String {
+    name_at(seconds).chars().take(16).collect::<String>().replace('T', " ").replace('.', ":")
+}
+
+fn row(name: String, snapshot: &SnapshotStatus) -> Vec<String> {
+    let SnapshotStatus { taken, frees_bytes, held_by, holds, used_by, .. } = snapshot;
+    let expires = match snapshot.expires {
+        Some(time) => date(time),
+        None if snapshot.is_scheduled => "by schedule".into(),
+        None if snapshot.is_common => "not while common".into(),
+        None => "never".into(),
     };
-    if list.snapshots.is_empty() {
+    let (tags, target) = (holds.iter().map(|tag| format!("hold {tag}")), held_by.iter().map(|to| format!("replicate to {to}")));
+    let holders = Vec::from_iter(tags.chain(target).chain(used_by.iter().cloned())).join(", ");
+    let age = format!("{} ago", duration(unix_seconds().saturating_sub(*taken)));
+    vec![name, date(*taken), age, frees_bytes.map_or_else(|| "-".into(), human), expires, holders]
+}
+
+fn show_rows(rows: Vec<Vec<String>>) {
+    if rows.is_empty() {
         say!("no snapshots");
     } else {
-        table(&["NAME", "TAKEN", "DELETING FREES", "HELD BY"], list.snapshots.iter().map(row));
-        list.held_bytes.into_iter().for_each(|held| say!("all snapshots hold {}", human(held)));
+        table(&["NAME", "TAKEN (UTC)", "AGE", "DELETING FREES", "EXPIRES", "HELD BY"], rows);
     }
-    if list.is_freeing {
-        say!("the cluster is freeing the space of deleted snapshots");
-    }
-    list.schedule.into_iter().for_each(|schedule| say!("{}", describe(schedule)));
+}
+
+/// The lines below the table.
+fn notes(list: &SnapshotList) -> impl Iterator<Item = String> {
+    let held = list.held_bytes.filter(|_| !list.snapshots.is_empty()).map(|held| format!("all snapshots hold {}", human(held)));
+    let freeing =
+        (list.is_freeing && !list.is_freeing_unasked).then_some("the cluster is freeing the space of deleted snapshots");
+    [held, freeing.map(String::from), schedule::describe(list)].into_iter().flatten()
 }
 
 #[cfg(test)]
@@ -159,9 +222,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_omitted_period_keeps_its_snapshots() {
-        let old = Schedule { hourly: 24, daily: 14, monthly: 6, ..Schedule::default() };
-        let args = ScheduleArgs { hourly: Some(48), daily: Some(0), ..ScheduleArgs::default() };
-        assert_eq!(args.change(old), Schedule { hourly: 48, daily: 0, ..old });
+    fn a_hold_takes_its_tag_first() {
+        let read = |first: &str, name: &str| {
+            HoldArgs { which: Which { fs: first.into(), names: vec![name.into()] }, tag: None }.read().unwrap()
+        };
+        let held = |tag: &str| ("data".into(), vec!["a".into()], tag.into());
+        assert_eq!([read("audit", "data@a"), read("data", "data@a"), read("data", "a")], ["audit", "keep", "keep"].map(held));
+    }
+
+    #[test]
+    fn only_a_wanted_deletion_is_mentioned() {
+        let count =
+            |is_freeing_unasked| notes(&SnapshotList { is_freeing: true, is_freeing_unasked, ..Default::default() }).count();
+        assert_eq!([false, true].map(count), [1, 0]);
     }
 }

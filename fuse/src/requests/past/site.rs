@@ -71,7 +71,7 @@ impl Context {
         match self.pinned.or_else(known) {
             Some(number) => all.first_in(number..=number),
             // The number comes from a file handle. The kernel compares the generations itself.
-            None => all.shown().find(|snapshot| snapshot.slot == split(node).0),
+            None => all.shelved().find(|snapshot| snapshot.slot == split(node).0),
         }
     }
 

@@ -3,7 +3,8 @@
 use super::{Facts, Level, Problem};
 use crate::report::size::duration;
 use crate::snapshots::schedule;
-use cluster::config::{Config, Replica, SNAPSHOTS_MAX, Snapshots};
+use cluster::FsId;
+use cluster::config::{Config, Replica, SNAPSHOTS_MAX, Schedule};
 use serde::{Deserialize, Serialize};
 
 /// A copy lags if it has missed this many runs.
@@ -16,6 +17,12 @@ pub struct SnapshotSummary {
     pub count: u64,
     /// The age of the newest one.
     pub age_s: Option<u64>,
+    /// The schedule, unless there is none or it is paused.
+    #[serde(default)]
+    pub schedule: Option<Schedule>,
+    /// The schedule that an administrator has paused.
+    #[serde(default)]
+    pub paused_schedule: Option<Schedule>,
     /// The copies at other sites.
     pub replicas: Vec<ReplicaLag>,
 }
@@ -33,10 +40,12 @@ fn lag(replica: &Replica, now: u64) -> u64 {
     now.saturating_sub(replica.last.map_or(replica.added, |run| run.as_of))
 }
 
-pub(super) fn summary(snapshots: &Snapshots, now: u64) -> SnapshotSummary {
+pub(super) fn summary(config: &Config, fs: FsId, now: u64) -> SnapshotSummary {
+    let snapshots = config.snapshots_of(fs);
+    let (schedule, paused_schedule) = (snapshots.schedule, config.retention_of(fs).paused);
     let replicas = snapshots.replicas.iter().map(|(target, own)| ReplicaLag { target: target.clone(), lag_s: lag(own, now) });
     let age_s = snapshots.shown().next_back().map(|newest| now.saturating_sub(newest.title.taken));
-    SnapshotSummary { count: snapshots.shown().count() as u64, age_s, replicas: replicas.collect() }
+    SnapshotSummary { count: snapshots.shown().count() as u64, age_s, schedule, paused_schedule, replicas: replicas.collect() }
 }
 
 pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem>) {
