@@ -6,11 +6,13 @@
 //! - `receive` applies a stream.
 
 mod changes;
+mod exclusions;
 pub mod receive;
 pub mod record;
 mod send;
 
 pub use changes::{Difference, Scope};
+pub use exclusions::Exclusions;
 pub use send::Sink;
 
 /// The receiver's own directory within its target. No stream carries it.

@@ -4,7 +4,7 @@
 //! - A run starts a program as root. So a node runs only the orders that were given on it, unless it allows services of root.
 //! - A token keeps two runs for one target apart, on all nodes.
 
-use super::run::{Receipt, Runner, Urge};
+use super::run::{Receipt, RunOptions, Runner, Urge};
 use super::{Address, Meter, Opened, now};
 use crate::commands::Commands;
 use crate::settings::Settings;
@@ -168,7 +168,7 @@ impl Commands {
             let node = node_name(&self.node.config(), replica.node);
             bail!("{node} runs the replication to {target}; run it there, or repeat 'pulsar replicate add' here");
         }
-        Ok(Runner { fs, target, address, replica, config: &self.config, urge, meter })
+        Ok(Runner { fs, target, address, replica, config: &self.config, urge, options: RunOptions::default(), meter })
     }
 
     /// Carries out a run, and records its result. The caller has the target's token.
@@ -181,7 +181,7 @@ impl Commands {
         };
         let (name, before) = (&fs.name, &runner.replica);
         match result {
-            Ok((run, Receipt { has_gaps, warnings })) => {
+            Ok((run, Receipt { has_gaps, warnings, .. })) => {
                 let state = if has_gaps { "incomplete" } else { "current" };
                 let text = format!("{name} -> {target}: {state}; this run {} in {} s", human(run.bytes), run.seconds);
                 let text = if warnings.is_empty() { text } else { format!("{text}; {warnings}") };

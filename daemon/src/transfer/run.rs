@@ -7,9 +7,9 @@ use super::source::Stream;
 use super::{Address, Meter, Opened};
 use cluster::config::{Origin, Replica, Run, Snapshot, SnapshotCommand, Snapshots};
 use cluster::ids::hex;
-use fs::transfer::Scope;
+use fs::transfer::{Exclusions, Scope};
 use node::failure::{Context, Failure, Outcome, bail};
-use node::report::transfer::{SnapshotId, TargetReport};
+use node::report::transfer::{Flaws, SnapshotId, TargetReport};
 use std::path::Path;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -22,12 +22,27 @@ const STALL_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 /// The timetable pauses below this number of free blocks, unless that exceeds this part of the file system.
 const FREE_MIN: (u64, u64) = (1 << 16, 200);
 
+/// The refusal for a target that reads only version 1.
+const NEEDS_STAGING: &str = "exclusions and comparisons need version 2 of the stream; upgrade pulsar on the target";
+
 /// Why a run begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Urge {
     Timetable,
     Command,
     Force,
+    /// It first compares the whole copy, by checksums. So it also adopts a directory that others have filled.
+    Repair,
+}
+
+/// What a replication sends, and how.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct RunOptions {
+    /// The directory of the source that the target stands for.
+    pub(super) dir: fs::transfer::record::Path,
+    pub(super) exclude: Exclusions,
+    /// Whether a run changes the copy while its data arrives, and so needs no room to stage.
+    pub(super) in_place: bool,
 }
 
 /// The next stream for a target.
@@ -71,6 +86,7 @@ fn plan(own: &Snapshots, target: &TargetReport, has_run: bool, force: bool) -> O
 /// The receiver reports this after a stream.
 pub(super) struct Receipt {
     pub(super) has_gaps: bool,
+    pub(super) flaws: Flaws,
     pub(super) warnings: String,
 }
 
@@ -86,6 +102,7 @@ pub(super) struct Runner<'a> {
     /// The file with this node's settings.
     pub(super) config: &'a Path,
     pub(super) urge: Urge,
+    pub(super) options: RunOptions,
     pub(super) meter: &'a Meter,
 }
 
@@ -110,18 +127,19 @@ impl Runner<'_> {
 
     /// Sends a stream, and records it as a further part of a run.
     async fn deliver(&self, run: &mut Run, from: Option<Snapshot>, to: Snapshot, position: u64) -> Outcome<Receipt> {
-        let (began, stream) = (Instant::now(), Stream { from, to, scope: Scope::default(), position });
+        let (began, stream) =
+            (Instant::now(), Stream { from, to, scope: Scope { dir: self.options.dir.clone(), only: None }, position });
         let receiver = self.receiver(if self.urge == Urge::Force { &["--json", "--force"] } else { &["--json"] });
         let feed = |input| self.fs.send(&stream, input, STALL_TIME_MAX, self.meter);
         let (bytes, printed) = converse(receiver, STALL_TIME_MAX, feed).await?;
-        let TargetReport { has_gaps, .. } = read_report(&printed.output)?;
+        let TargetReport { has_gaps, flaws, .. } = read_report(&printed.output)?;
         *run = Run { as_of: stream.to.title.taken, bytes: run.bytes + bytes, seconds: run.seconds + began.elapsed().as_secs() };
         let target = self.target.into();
         let ran = if has_gaps { SnapshotCommand::RanWithGaps(target, *run) } else { SnapshotCommand::Ran(target, Ok(*run)) };
         self.fs.change(ran).await?;
         self.release(Some(&stream.to), 0).await?;
         self.fs.node.note_common(self.fs.id, stream.from.as_ref(), &stream.to).await?;
-        Ok(Receipt { has_gaps, warnings: printed.warnings })
+        Ok(Receipt { has_gaps, flaws, warnings: printed.warnings })
     }
 
     /// Under a new snapshot each removal needs free blocks, so nobody could empty a full file system. A run may free the common
@@ -134,8 +152,17 @@ impl Runner<'_> {
         Ok(())
     }
 
+    /// Compares the whole copy with its snapshot, by checksums, and changes no file. The differences are among the flaws.
+    pub(super) async fn verify(&self) -> Outcome<Receipt> {
+        self.plan().await?;
+        bail!("{NEEDS_STAGING}");
+    }
+
     /// Brings the target up to date.
     pub(super) async fn run(&self) -> Outcome<(Run, Receipt)> {
+        if self.urge == Urge::Repair || self.options.exclude != Exclusions::default() {
+            bail!("{NEEDS_STAGING}");
+        }
         let mut run = Run::default();
         let (common, earlier) = match self.plan().await? {
             Plan::Advance(common) => (common, String::new()),
@@ -148,9 +175,9 @@ impl Runner<'_> {
         }
         self.meter.set("taking a snapshot", 0, 0);
         let to = self.fs.take_dated("replica", Origin::Replication(self.target.into())).await?;
-        let Receipt { has_gaps, warnings } = self.deliver(&mut run, common, to, 0).await?;
+        let Receipt { has_gaps, flaws, warnings } = self.deliver(&mut run, common, to, 0).await?;
         let warnings = Vec::from_iter([earlier, warnings].into_iter().filter(|text| !text.is_empty())).join("; ");
-        Ok((run, Receipt { has_gaps, warnings }))
+        Ok((run, Receipt { has_gaps, flaws, warnings }))
     }
 }
 
@@ -178,7 +205,14 @@ mod tests {
             ..TargetReport::default()
         };
         let partial = |to| TargetReport {
-            partial: Some(PartialStream { from: Some(id(0)), to: id(to), position: 7 }),
+            partial: Some(PartialStream {
+                from: Some(id(0)),
+                to: id(to),
+                position: 7,
+                version: None,
+                is_staged: false,
+                is_full: false,
+            }),
             ..has(Some(0), &[0])
         };
         let next = |target, force| plan(&own, &target, true, force).ok();

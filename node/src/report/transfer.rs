@@ -86,6 +86,54 @@ pub struct TargetReport {
     /// Whether the target lacks files that it has refused.
     #[serde(default)]
     pub has_gaps: bool,
+    /// The versions of the stream that it reads. A target that reads only version 1 may omit them.
+    #[serde(default)]
+    pub versions: Vec<u32>,
+    /// How the copy falls short of its snapshot.
+    #[serde(default)]
+    pub flaws: Flaws,
+    /// The number of files and directories that it asks for, and that no stream has tried since.
+    #[serde(default)]
+    pub pending: u64,
+    /// Whether a stream in place was dropped, and has left it between two snapshots.
+    #[serde(default)]
+    pub is_torn: bool,
+}
+
+/// How a copy falls short of its snapshot. Each count covers the whole copy, and not only the last run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Flaws {
+    /// The files that the target has refused, or that the source cannot read. Each run tries them again.
+    pub skipped: u64,
+    /// The first few of them.
+    pub first_skipped: Vec<FlawedFile>,
+    /// The files without their owner or group.
+    pub refused_owners: u64,
+    /// The files without some access list, extended attribute or flag.
+    pub refused_attributes: u64,
+    /// The differences that a run or `replicate verify` has found, and that nothing has mended yet.
+    pub differences: u64,
+    /// The first few of them.
+    pub first_differences: Vec<FlawedFile>,
+    /// The files that the receiver has moved to `.pulsar-receive/aside`. They leave the copy whole.
+    pub moved_aside: u64,
+}
+
+impl Flaws {
+    /// Whether the copy equals its snapshot, as far as anybody knows.
+    pub fn is_whole(&self) -> bool {
+        [self.skipped, self.refused_owners, self.refused_attributes, self.differences] == [0; 4]
+    }
+}
+
+/// A file that a copy lacks, or that differs there.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FlawedFile {
+    /// The path within the copy. Unprintable bytes are escaped, and a long path is shortened.
+    pub path: String,
+    /// What is wrong.
+    pub reason: String,
 }
 
 /// A stream that has arrived in part.
@@ -97,6 +145,15 @@ pub struct PartialStream {
     pub to: SnapshotId,
     /// The argument of `pulsar send --resume`.
     pub position: u64,
+    /// Its version. A target that reads only version 1 may omit it.
+    #[serde(default)]
+    pub version: Option<u32>,
+    /// Whether it waits in the staging directory, so that the copy still has its last whole state.
+    #[serde(default)]
+    pub is_staged: bool,
+    /// Whether it has stopped for lack of space.
+    #[serde(default)]
+    pub is_full: bool,
 }
 
 /// One line of `pulsar replicate status`. Times are seconds since 1970.

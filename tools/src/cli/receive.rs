@@ -46,6 +46,9 @@ pub(super) struct ReceiveArgs {
     /// Undo the changes that others have made in a directory on Pulsar. A snapshot keeps them. Skip the files that the directory refuses
     #[arg(long, conflicts_with = "state")]
     force: bool,
+    /// Only drop the stream that has arrived in part
+    #[arg(long, conflicts_with_all = ["state", "force"])]
+    drop: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -57,17 +60,28 @@ fn report(place: &Place, dir: &Path) -> Outcome<TargetReport> {
         from: from.as_ref().map(SnapshotId::from),
         to: (&to).into(),
         position,
+        version: Some(1),
+        is_staged: false,
+        is_full: false,
     });
     let site = if dir.exists() { Site::of(place, dir)? } else { None };
     let snapshots = site.map(|site| site.bases()).transpose()?.unwrap_or_default();
     let current = current.as_ref().map(SnapshotId::from);
-    Ok(TargetReport { schema_version: SCHEMA_VERSION, current, partial, snapshots, has_gaps })
+    Ok(TargetReport {
+        schema_version: SCHEMA_VERSION,
+        current,
+        partial,
+        snapshots,
+        has_gaps,
+        versions: vec![1],
+        ..TargetReport::default()
+    })
 }
 
 fn print_state(dir: &Path, TargetReport { current, partial, .. }: &TargetReport) {
     let name = |id: &SnapshotId| show_name(id.name.as_bytes());
     match (partial, current) {
-        (Some(PartialStream { from, to, position }), _) => {
+        (Some(PartialStream { from, to, position, .. }), _) => {
             let from = from.as_ref().map(|from| format!(" --from {}", name(from))).unwrap_or_default();
             say!("{} has a part of {1}; continue with 'pulsar send FS@{1}{from} --resume {position}'", dir.display(), name(to));
         }
@@ -156,9 +170,24 @@ fn receive(place: &Place, ReceiveArgs { dir, force, .. }: &ReceiveArgs) -> Outco
     Ok((name, stream.bytes))
 }
 
+/// Brings a directory to its last whole state, without a link: it finishes a stream that has arrived, or drops a partial one.
+/// The report has `partial` or `is_torn` if no such state is left.
+pub(super) fn settle(place: &Place, dir: &Path) -> Outcome<TargetReport> {
+    let before = report(place, dir)?;
+    if let (Some(site), Some(current), Some(_)) = (Site::of(place, dir)?, &before.current, &before.partial)
+        && let Some(base) = before.snapshots.iter().find(|base| base.uuid == current.uuid)
+    {
+        let sync = |root: &OwnedFd| site.sync(root);
+        site.restore(&mut Target::open(dir, &sync).map_err(|error| Failure::new(error.to_string()))?, &base.name)?;
+    }
+    report(place, dir)
+}
+
 pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
     let dir = &args.dir;
-    if !args.state {
+    if args.drop {
+        settle(place, dir)?;
+    } else if !args.state {
         if std::io::stdin().is_terminal() {
             return Err(Failure::new("the input must be a stream of 'pulsar send'; --state needs none").code(EXIT_USAGE));
         }
@@ -170,7 +199,7 @@ pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
     if args.json {
         return json(&report(place, dir)?).map(|()| 0);
     }
-    if args.state {
+    if args.state || args.drop {
         print_state(dir, &report(place, dir)?);
     }
     if TargetState::of(dir).is_ok_and(|state| state.has_gaps) {
