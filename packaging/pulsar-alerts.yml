@@ -88,12 +88,28 @@ groups:
           description: Run 'pulsar status'. It names the cause and the remedy.
 
       - alert: PulsarProblem
-        expr: max by (cluster, code) (pulsar_problem{code!~"data_lost|node_down|resync"}) == 1
+        expr: max by (cluster, code) (pulsar_problem{code!~"data_lost|node_down|replica_lags|resync"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: Cluster {{ $labels.cluster }} has the problem {{ $labels.code }}.
           description: Run 'pulsar status'. It names the cause and the remedy.
+
+      - alert: PulsarReplicationStopped
+        expr: max by (cluster, fs, target) (pulsar_replica_state{state=~"failing|late"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The copy of {{ $labels.fs }} at {{ $labels.target }} is failing or late.
+          description: Run 'pulsar replicate status'. It names the cause.
+
+      - alert: PulsarReplicaDegraded
+        expr: max by (cluster, fs, target) (pulsar_replica_state{state="degraded"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The copy of {{ $labels.fs }} at {{ $labels.target }} lacks files, owners or attributes.
+          description: Run 'pulsar replicate verify'. It names the files.
 
       - alert: PulsarPathLossy
         expr: avg_over_time(pulsar_path_loss_ratio[10m]) > 0.05

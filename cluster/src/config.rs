@@ -36,6 +36,7 @@ mod replay;
 mod retention;
 mod revisions;
 mod safeguards;
+mod sites;
 mod snapshots;
 mod steps;
 pub mod stored;
@@ -51,6 +52,7 @@ pub(crate) use replay::layout::{AREA_REGIONS_MAX, free_space_on};
 pub use retention::{Expiry, Retention, RetentionCommand, Work};
 pub use revisions::{Rank, Revisions};
 pub use safeguards::Safeguards;
+pub use sites::{Lacks, ReplicaOptions, Role, RoleChanges, SiteCommand, Sites};
 pub use snapshots::{
     Attempt, Cut, HAS_GAPS, Life, Origin, Replica, ReplicaFailure, Run, SLOTS, SNAPSHOTS_MAX, Schedule, Snapshot,
     SnapshotCommand, Snapshots, Title,

@@ -83,6 +83,9 @@ pub enum FsError {
     /// ESTALE: the inode is gone.
     #[error("the inode no longer exists")]
     Stale,
+    /// EROFS: only the receiver changes a replica.
+    #[error("the file system is a replica")]
+    ReadOnly,
     /// EIO: the caller may change nothing, because a loss has undone one of its calls, or because it was killed.
     #[error("the program may no longer change the file system")]
     Refused,
@@ -141,6 +144,7 @@ impl FsError {
             FsError::NoAddress => libc::ENXIO,
             FsError::Interrupted => libc::EINTR,
             FsError::Stale => libc::ESTALE,
+            FsError::ReadOnly => libc::EROFS,
             FsError::Refused | FsError::Corrupt { .. } | FsError::TooNew(_) | FsError::Disk(_) => libc::EIO,
         }
     }

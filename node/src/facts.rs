@@ -56,6 +56,7 @@ impl Node {
             Question::UsedAfter(question) => UsedReply { used: self.sld.used_after(&question) }.seal(),
             Question::Holders(objects) => HoldersReply { holders: self.holders(&objects) }.seal(),
             Question::Services(_) => ServicesReply::default().seal(),
+            Question::Target(_) => crate::questions::TargetReply::default().seal(),
             Question::Cut(_) => CutReply::default().seal(),
         }
     }

@@ -26,6 +26,7 @@ mod peers;
 pub mod questions;
 mod quotas;
 pub mod report;
+mod roles;
 mod shutdown;
 mod snapshots;
 mod stalls;

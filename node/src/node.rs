@@ -195,6 +195,22 @@ impl Node {
         self.peers.get().into_iter().for_each(|peers| peers.answer_for_services(answer.clone()));
     }
 
+    /// Lets the daemons of some nodes try the target of a replication. Omits those that give no answer.
+    pub async fn ask_for_target(
+        &self,
+        nodes: &[NodeId],
+        question: serde_json::Value,
+        limit: Duration,
+    ) -> VecMap<NodeId, serde_json::Value> {
+        let replies = self.ask_within::<crate::questions::TargetReply>(nodes, question, limit).await;
+        replies.into_iter().filter_map(|(node, reply)| Some((node, reply.target?))).collect()
+    }
+
+    /// Sets the function that answers such questions.
+    pub fn answer_for_targets(&self, answer: ServicesAnswerer) {
+        self.peers.get().into_iter().for_each(|peers| peers.answer_for_targets(answer.clone()));
+    }
+
     /// The collector.
     pub fn collector(&self) -> &Arc<Collector> {
         &self.collector

@@ -4,7 +4,7 @@
 //!
 //! Excludes: the questions and their replies (`questions`).
 
-use crate::questions::{CutReply, CutStep, Envelope, Question, Reply, ServicesReply};
+use crate::questions::{CutReply, CutStep, Envelope, Question, Reply, ServicesReply, TargetReply};
 use bytes::Bytes;
 use cluster::calls::Calls;
 use cluster::{BoxFuture, Channel, Cluster, Message, NodeId, Peer, Receiver, Transport, VecMap};
@@ -48,6 +48,7 @@ pub(crate) struct Peers {
     runtime: Handle,
     steps: (Stepper, Arc<Semaphore>),
     services: OnceLock<(ServicesAnswerer, Arc<Semaphore>)>,
+    targets: OnceLock<(ServicesAnswerer, Arc<Semaphore>)>,
 }
 
 fn encode(wire: &Wire) -> Message {
@@ -65,6 +66,7 @@ impl Peers {
             runtime: Handle::current(),
             steps: (step, Arc::new(Semaphore::new(STEPS_MAX))),
             services: OnceLock::new(),
+            targets: OnceLock::new(),
         });
         transport.register(Channel::Admin, Arc::new(Ear(Arc::downgrade(&peers))));
         peers
@@ -74,6 +76,10 @@ impl Peers {
         let _ = self.services.set((answer, Arc::new(Semaphore::new(ANSWERING_MAX))));
     }
 
+    pub(crate) fn answer_for_targets(&self, answer: ServicesAnswerer) {
+        let _ = self.targets.set((answer, Arc::new(Semaphore::new(ANSWERING_MAX))));
+    }
+
     /// Answers a question in a task, if it needs one and gets a permit.
     fn pass_on(&self, to: NodeId, id: u64, question: &Question) -> Option<()> {
         let (permit, facts): (_, BoxFuture<'static, Envelope>) = match question {
@@ -81,6 +87,11 @@ impl Peers {
                 let (answer, permits) = self.services.get()?;
                 let (permit, answer) = (permits.clone().try_acquire_owned().ok()?, answer(question.clone()));
                 (permit, Box::pin(async { ServicesReply { services: answer.await }.seal() }))
+            }
+            Question::Target(question) => {
+                let (answer, permits) = self.targets.get()?;
+                let (permit, answer) = (permits.clone().try_acquire_owned().ok()?, answer(question.clone()));
+                (permit, Box::pin(async { TargetReply { target: answer.await }.seal() }))
             }
             Question::Cut(step) => {
                 let ((take, permits), step) = (self.steps.clone(), *step);

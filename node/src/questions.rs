@@ -56,6 +56,7 @@ replies! {
     HoldersReply(about: Vec<sld::ObjectId>) => Holders(about),
     ServicesReply(about: Value) => Services(about),
     CutReply(about: CutStep) => Cut(about),
+    TargetReply(about: Value) => Target(about),
 }
 
 /// A question to a daemon.
@@ -86,6 +87,8 @@ pub(crate) enum Question {
     Services(Value),
     /// Take this step for a snapshot, and reply after it.
     Cut(CutStep),
+    /// Let the daemon try the target of a replication, and reply after that. It needs [`Level::HOLDS`].
+    Target(Value),
 }
 
 /// A node's part in making or deleting a snapshot.
@@ -252,6 +255,12 @@ pub(crate) struct HoldersReply {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ServicesReply {
     pub services: Option<Value>,
+}
+
+/// The result of a daemon's try of a target.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct TargetReply {
+    pub target: Option<Value>,
 }
 
 #[cfg(test)]

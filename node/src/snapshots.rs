@@ -181,7 +181,7 @@ impl Node {
             let config = self.config();
             if let Some(made) = config.snapshots_of(fs).all.iter().find(is_own) {
                 // A program on another node may look for it as soon as the command returns.
-                let _ = self.step(&config, CutStep::CatchUp(fs, config.snapshots_of(fs).revision), NEWS_TIME_MAX).await;
+                self.spread_revision(&config, fs).await;
                 return Ok(made.clone());
             }
             // One long drain may use up the time, and another cut may then come first.
@@ -229,6 +229,11 @@ impl Node {
         }
         self.until_ended(fs, attempt).await;
         taken
+    }
+
+    /// Waits until the nodes know the snapshots of a configuration, but not long for a silent one.
+    pub(crate) async fn spread_revision(&self, config: &Config, fs: FsId) {
+        let _ = self.step(config, CutStep::CatchUp(fs, config.snapshots_of(fs).revision), NEWS_TIME_MAX).await;
     }
 
     async fn until_ended(&self, fs: FsId, attempt: Attempt) {

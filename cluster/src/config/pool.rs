@@ -96,6 +96,8 @@ pub enum PoolCommand {
     Snapshots(FsId, SnapshotCommand),
     /// Changes how long the snapshots of a file system stay. It needs [`Level::HOLDS`].
     Retention(FsId, RetentionCommand),
+    /// Changes the role of a file system, or the options of its replications. It needs [`Level::HOLDS`].
+    Sites(FsId, super::SiteCommand),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -231,6 +233,7 @@ impl Config {
             PoolCommand::SetReserve(fs, reserve) => self.set_reserve(*fs, *reserve)?,
             PoolCommand::Snapshots(fs, command) => self.change_snapshots(*fs, command)?,
             PoolCommand::Retention(fs, command) => self.change_retention(*fs, command)?,
+            PoolCommand::Sites(fs, command) => self.change_sites(*fs, command)?,
         }
         Ok(Applied::Ok)
     }

@@ -187,7 +187,7 @@ pub struct Run {
 pub struct Snapshots {
     /// The number of attempts that have ended.
     pub attempts: u64,
-    /// The number of cuts and deletions. A commit must have been prepared for the current one.
+    /// The number of cuts, deletions and changes of the role. A commit must have been prepared for the current one.
     pub revision: u64,
     /// The number of cuts.
     pub made: Cut,
@@ -205,6 +205,9 @@ pub struct Snapshots {
     pub replicas: VecMap<String, Replica>,
     /// The inode with the accounts of the quotas, once there are any.
     pub ledger: Option<u64>,
+    /// The role as a replica, and the options of the replications. They have a section of their own.
+    #[serde(skip)]
+    pub sites: super::Sites,
 }
 
 /// See [`super::PoolCommand::Snapshots`]. Add new ones at the end.
@@ -394,7 +397,10 @@ impl Config {
             SnapshotCommand::Delete(numbers) => own.delete(numbers),
             SnapshotCommand::Swept(revision) => own.unswept = own.unswept.filter(|_| *revision < own.deleted),
             SnapshotCommand::Schedule(schedule) => own.schedule = *schedule,
-            SnapshotCommand::Replicate(target, None) => _ = own.replicas.remove(target),
+            SnapshotCommand::Replicate(target, None) => {
+                own.replicas.remove(target);
+                own.sites.forget(target);
+            }
             SnapshotCommand::Replicate(target, Some(replica)) => {
                 let old = own.replicas.remove(target).unwrap_or_default();
                 if own.replicas.len() >= REPLICAS_MAX {

@@ -15,6 +15,7 @@ const REVISIONS: u32 = 4;
 const RESERVES: u32 = 5;
 const SNAPSHOTS: u32 = 6;
 const RETENTION: u32 = 7;
+const SITES: u32 = 8;
 
 /// Decodes the next value, and advances `rest`.
 fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> postcard::Result<T> {
@@ -54,6 +55,10 @@ impl Config {
             if !self.retention.is_empty() {
                 tagged.insert(RETENTION, postcard::to_allocvec(&self.retention)?);
             }
+            if self.level >= Level::HOLDS {
+                let sites = Vec::from_iter(self.snapshots.iter().map(|(fs, own)| (fs, &own.sites)));
+                tagged.insert(SITES, postcard::to_allocvec(&sites)?);
+            }
             bytes = postcard::to_extend(&(self.level, tagged), bytes)?;
         }
         Ok(bytes)
@@ -86,6 +91,11 @@ impl Config {
                     RESERVES => self.pool.reserves = postcard::from_bytes(&section)?,
                     SNAPSHOTS => self.snapshots = postcard::from_bytes(&section)?,
                     RETENTION => self.retention = postcard::from_bytes(&section)?,
+                    SITES => {
+                        for (fs, sites) in postcard::from_bytes::<Vec<(FsId, super::Sites)>>(&section)? {
+                            self.snapshots.entry(fs).or_default().sites = sites;
+                        }
+                    }
                     _ => {}
                 }
             }

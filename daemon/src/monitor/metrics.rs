@@ -1,6 +1,7 @@
 //! Renders the status and the counters in the text format of Prometheus. An unknown value has no sample.
 
 use node::report::answer::Work;
+use node::report::replicas::ReplicaState;
 use node::report::status::{CopyState, DiskState, Level, ServiceState, Standing, Status};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
@@ -128,9 +129,36 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
         if let Some(age) = fs.snapshots.age_s {
             out.gauge("snapshot_age_seconds", "The age of the newest snapshot.", &labels, age);
         }
-        for replica in &fs.snapshots.replicas {
-            let labels = [cluster, ("fs", &fs.name), ("target", &replica.target)];
-            out.gauge("replica_lag_seconds", "The age of the copy at another site.", &labels, replica.lag_s);
+        of_sites(out, labels, &fs.snapshots);
+    }
+}
+
+fn of_sites(out: &mut Metrics, labels @ [cluster, fs]: [(&str, &str); 2], summary: &node::report::status::SnapshotSummary) {
+    let is_replica = summary.role.is_some_and(cluster::config::Role::is_read_only);
+    out.gauge("fs_is_replica", "Whether programs can only read it, as the copy of another site.", &labels, is_replica);
+    if let Some(age) = summary.received_s {
+        out.gauge("received_age_seconds", "The time since the replica has got its last whole state.", &labels, age);
+    }
+    for replica in &summary.replicas {
+        let (target, lacks) = (("target", &*replica.target), replica.health.lacks);
+        out.gauge("replica_lag_seconds", "The age of the copy at another site.", &[cluster, fs, target], replica.lag_s);
+        for state in ReplicaState::ALL {
+            let labels = [cluster, fs, target, ("state", state.name())];
+            out.gauge("replica_state", "Whether the copy has this state.", &labels, state == replica.health.state);
+        }
+        let counts = [
+            ("files", lacks.files),
+            ("owners", lacks.owners),
+            ("attributes", lacks.attributes),
+            ("differences", lacks.differences),
+        ];
+        for (kind, count) in counts {
+            out.gauge(
+                "replica_lacks",
+                "The files that the copy lacks, wholly or in part.",
+                &[cluster, fs, target, ("kind", kind)],
+                count,
+            );
         }
     }
 }
@@ -179,6 +207,17 @@ mod tests {
         status.nodes[1].loss_percent = Some(40);
         let text = render(&status, &Work::default());
         assert!(text.contains(r#"node="n1",peer="n2"} 0.4"#) && !text.contains(r#"peer="n1""#), "{text}");
+    }
+
+    #[test]
+    fn each_copy_has_one_state() {
+        let mut config = three();
+        let own = config.snapshots.entry(*config.filesystems.keys().next().unwrap()).or_default();
+        own.replicas.insert("b2".into(), cluster::config::Replica { every: u64::MAX, ..Default::default() });
+        own.sites.lacks.insert("b2".into(), cluster::config::Lacks { owners: 7, ..Default::default() });
+        let text = render(&assess(&view(config), &facts()), &Work::default());
+        let states = Vec::from_iter(text.lines().filter(|line| line.starts_with("pulsar_replica_state") && line.ends_with('1')));
+        assert!(matches!(states[..], [only] if only.contains("degraded")) && text.contains(r#"kind="owners"} 7"#), "{text}");
     }
 
     #[test]

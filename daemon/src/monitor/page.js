@@ -103,11 +103,27 @@ function diskRow(disk, current) {
 // A node that is cut off knows only an old state.
 const levelOf = (good, current) => (!current ? "unknown" : good ? "ok" : "bad");
 const copies = (fs) => (fs.spread ? `${fs.copies}, spread by ${fs.spread}` : fs.copies);
-const minutes = (seconds) => `${Math.floor(seconds / 60).toLocaleString()} min`;
-const snapshots = ({ count, age_s }) => (count ? `${count}, the newest ${minutes(age_s)} old` : "none");
-const replicas = (all) => all.map(({ target, lag_s }) => `${target}: ${minutes(lag_s)} behind`).join(", ") || "none";
+const age = (s) => (s < 7200 ? `${Math.floor(s / 60)} min` : s < 172800 ? `${Math.floor(s / 3600)} h` : `${Math.floor(s / 86400)} d`);
+function snapshots({ count, age_s, schedule, paused_schedule }) {
+  const kept = ["hourly", "daily", "weekly", "monthly"].filter((period) => schedule?.[period]).map((period) => `${schedule[period]} ${period}`);
+  return [count ? `${count}, the newest ${age(age_s)} old` : "none", ...(kept.length ? [`keeps ${kept.join(", ")}`] : paused_schedule ? ["its schedule is paused"] : [])].map(paragraph);
+}
+function sites({ replicas, role, received_s }) {
+  const roles = {
+    replica: `a read-only replica, ${received_s === null ? "nothing received yet" : `last received ${age(received_s)} ago`}`,
+    promoting: state("warning", "its promotion has not ended"),
+    promoted: "promoted, so it refuses its old source",
+  };
+  const copies = replicas.map(({ target, lag_s, lacks, state: word }) => {
+    const counts = Object.entries(lacks).filter(([, count]) => count).map(([kind, count]) => `${kind}: ${count}`).join(", ");
+    const level = { new: "unknown", whole: "ok", failing: "bad" }[word] ?? "warning";
+    return [state(level, word), `${counts && ` (${counts})`} at ${target}, ${age(lag_s)} behind`];
+  });
+  const lines = [...(role ? [roles[role]] : []), ...copies];
+  return lines.length ? lines.map(paragraph) : "none";
+}
 const used = (fs) => (fs.used_bytes === null ? "unknown" : space(fs.used_bytes, fs.size_bytes));
-const fsRow = (fs) => [fs.name, copies(fs), used(fs), snapshots(fs.snapshots), replicas(fs.snapshots.replicas)];
+const fsRow = (fs) => [fs.name, copies(fs), used(fs), snapshots(fs.snapshots), sites(fs.snapshots)];
 const serviceState = (text) => (text === "stopped" ? text : state({ running: "ok", done: "ok", starting: "warning" }[text] ?? "bad", text));
 function serviceRow({ name, kind, node, seat, addresses, listen, partitions, members, checkpoint_at, starts, reason, ...service }) {
   const nodes = partitions ? [...new Set(partitions.map((part) => part.node).filter(Boolean))].join(" ") : (node ?? "");

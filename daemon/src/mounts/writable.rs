@@ -34,9 +34,12 @@ impl Mounts {
             let gone = missed.iter().copied().filter(|id| detached.missed.contains(id)).collect();
             *detached = Detached { looked: now, missed, gone };
         }
+        let config = self.node.config();
+        let is_replica = |fs: &str| config.fs_named(fs).is_some_and(|(id, _)| config.snapshots_of(id).sites.is_read_only());
         let is_writable = |mounted: &Remembered| {
             mounted.device != super::record::ELSEWHERE
                 && mounted.source().snapshot.is_none()
+                && !is_replica(&mounted.fs)
                 && table::MountOptions::parse(&mounted.options, true).is_ok_and(|options| !options.parsed.is_read_only())
         };
         let usable = live.into_iter().filter(|(id, mounted)| !detached.gone.contains(id) && is_writable(mounted));

@@ -4,7 +4,8 @@
 
 use node::failure::{Cause, Context, Failure, Outcome};
 use node::report::names::show_name;
-use std::path::Path;
+use node::report::transfer::TargetReport;
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::str::FromStr;
 use std::time::Duration;
@@ -13,8 +14,21 @@ use tokio::process::{ChildStdin, Command};
 
 /// The name under which the daemon starts its own program as `pulsar`.
 pub const RECEIVER: &str = "pulsar-receiver";
-/// With these options, ssh asks no questions, and ends within a minute after its peer has gone.
-const SSH_OPTIONS: [&str; 4] = ["-oBatchMode=yes", "-oConnectTimeout=30", "-oServerAliveInterval=15", "-oServerAliveCountMax=4"];
+/// With these options, ssh asks no questions, and ends within a minute after its peer has gone. It prints no banner, and ignores a
+/// terminal and a command in root's settings.
+const SSH_OPTIONS: [&str; 7] = [
+    "-oBatchMode=yes",
+    "-oConnectTimeout=30",
+    "-oServerAliveInterval=15",
+    "-oServerAliveCountMax=4",
+    "-oLogLevel=ERROR",
+    "-oRemoteCommand=none",
+    "-T",
+];
+/// How long a target may take to report its state.
+const STATE_TIME_MAX: Duration = Duration::from_secs(60);
+/// How long a change of a role may take. It includes a last run, or the last step of one.
+const ROLE_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The size limit of an address. The configuration holds it.
 const ADDRESS_BYTES_MAX: usize = 1024;
 /// The most output that counts. The report of a target with all its snapshots fits.
@@ -24,7 +38,7 @@ const ERROR_BYTES_MAX: usize = 600;
 /// How long a receiver may take to explain why it has closed its input.
 const LAST_WORDS_MAX: Duration = Duration::from_secs(5);
 
-/// The target of a replication: `ssh://[USER@]HOST[:PORT]/PATH`, or an absolute path.
+/// The target of a replication: `[USER@]HOST:/PATH`, `ssh://[USER@]HOST[:PORT]/PATH`, or an absolute path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
     /// The host with its user, and the port.
@@ -36,7 +50,7 @@ impl FromStr for Address {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Address, String> {
-        let bad = |why: &str| format!("{why}; write ssh://[USER@]HOST[:PORT]/PATH, or an absolute path");
+        let bad = |why: &str| format!("{why}; write [USER@]HOST:/PATH, ssh://[USER@]HOST[:PORT]/PATH, or an absolute path");
         if text.len() > ADDRESS_BYTES_MAX || text.contains(char::is_control) {
             return Err(bad("the target is too long, or has a control character"));
         }
@@ -45,7 +59,11 @@ impl FromStr for Address {
                 rest.find('/').map(|at| (Some(&rest[..at]), &rest[at..])).ok_or_else(|| bad("the target has no path"))?
             }
             None if text.starts_with('/') => (None, text),
-            None => return Err(bad(&format!("{text:?} is no target"))),
+            None => match text.find(":/").map(|at| (&text[..at], &text[at + 1..])) {
+                // Another scheme is no host.
+                Some((login, path)) if !path.starts_with("//") => (Some(login), path),
+                _ => return Err(bad(&format!("{text:?} is no target"))),
+            },
         };
         let remote = authority.map(|authority| remote(authority).ok_or_else(|| bad(&format!("{authority:?} is no host"))));
         let path = format!("/{}", Vec::from_iter(path.split('/').filter(|name| !name.is_empty())).join("/"));
@@ -82,21 +100,73 @@ impl Address {
     pub fn is_remote(&self) -> bool {
         self.remote.is_some()
     }
+}
 
-    /// The command `pulsar receive` with some options. `config` has the settings of this node.
-    pub(super) fn receiver(&self, ssh: Option<&str>, config: &Path, options: &[&str]) -> Command {
-        let Some((login, port)) = &self.remote else {
-            let mut command = Command::new("/proc/self/exe");
-            command.arg0(RECEIVER).arg("--config").arg(config).arg("receive").args(options).arg(&self.path);
-            return command;
-        };
-        let mut words = ssh.unwrap_or_default().split_whitespace();
-        let mut command = Command::new(words.next().unwrap_or("ssh"));
-        command.args(words).args(SSH_OPTIONS).args(port.map(|port| format!("-p{port}")));
-        command.arg("--").arg(login.replace(['[', ']'], ""));
-        command.args(["pulsar", "receive"]).args(options).arg(format!("'{}'", self.path.replace('\'', r"'\''")));
+/// The way to a target.
+pub(super) struct Link {
+    pub(super) address: Address,
+    /// The command that replaces `ssh`.
+    pub(super) ssh: Option<String>,
+    /// The program that replaces `pulsar` on the other machine.
+    pub(super) program: Option<String>,
+    /// The file with this node's settings.
+    pub(super) config: PathBuf,
+}
+
+fn quote(word: &str) -> String {
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+/// Reads the report of a receiver. It skips the lines that a login script has printed before.
+pub(super) fn read_report(output: &[u8]) -> Outcome<TargetReport> {
+    let start = output.windows(2).position(|pair| pair == b"\n{").filter(|_| !output.starts_with(b"{")).unwrap_or(0);
+    serde_json::from_slice(&output[start..]).context(|| "cannot read the target's state; its login must print nothing".into())
+}
+
+impl Link {
+    /// This program as the command `pulsar` of this node.
+    fn own_program(&self) -> Command {
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0(RECEIVER).arg("--config").arg(&self.config);
         command
     }
+
+    /// The command `pulsar receive` with some options.
+    pub(super) fn receiver(&self, options: &[&str]) -> Command {
+        let Some((login, port)) = &self.address.remote else {
+            let mut command = self.own_program();
+            command.arg("receive").args(options).arg(&self.address.path);
+            return command;
+        };
+        let mut words = self.ssh.as_deref().unwrap_or_default().split_whitespace();
+        let mut command = Command::new(words.next().unwrap_or("ssh"));
+        command.args(words).args(SSH_OPTIONS).args(port.map(|port| format!("-p{port}")));
+        command.arg("--").arg(login.replace(['[', ']'], "")).arg(self.program.as_deref().map_or_else(|| "pulsar".into(), quote));
+        command.arg("receive").args(options).arg(quote(&self.address.path));
+        command
+    }
+
+    pub(super) async fn state(&self) -> Outcome<TargetReport> {
+        read_report(&listen(self.receiver(&["--state", "--json"]), STATE_TIME_MAX).await?)
+    }
+
+    /// Makes the target a replica, and returns its state after that.
+    pub(super) async fn demote(&self) -> Outcome<TargetReport> {
+        read_report(&listen(self.receiver(&["--demote", "--state", "--json"]), ROLE_TIME_MAX).await?)
+    }
+
+    /// Promotes a replica of this cluster. Its last step writes through a mount, so the daemon cannot take it.
+    pub(super) async fn promote(&self, fs: &str) -> Outcome<String> {
+        let mut command = self.own_program();
+        command.args(["replicate", "promote", fs]);
+        let output = listen(command, ROLE_TIME_MAX).await.context(|| format!("cannot promote {fs}"))?;
+        Ok(String::from_utf8_lossy(&output).trim().into())
+    }
+}
+
+/// Runs a command without input, and returns its output.
+async fn listen(command: Command, patience: Duration) -> Outcome<Vec<u8>> {
+    converse(command, patience, |_| async { Ok(()) }).await.map(|((), printed)| printed.output)
 }
 
 /// Reads to the end, and keeps the last bytes.
@@ -178,21 +248,33 @@ mod tests {
             "ssh://h",
             "ssh://h:x/p",
         ];
-        for text in bad.into_iter().chain(["h:/p", "copy", "/a\nb", "ssh://[x]/p", "ssh://::1/p"]) {
+        for text in bad.into_iter().chain(["h:p", "-h:/p", "a;b:/p", "sftp://h/p", "copy", "/a\nb", "ssh://[x]/p", "ssh://::1/p"])
+        {
             assert!(text.parse::<Address>().is_err(), "{text}");
         }
         for text in ["/a b", "ssh://h/", "ssh://u@h.example:2222/p", "ssh://[::1]/p", "ssh://u@[::1]:22/p"] {
             assert_eq!(text.parse::<Address>().unwrap().to_string(), text);
         }
+        assert_eq!(["u@h:/p", "[::1]:/p"].map(str::parse::<Address>), ["ssh://u@h/p", "ssh://[::1]/p"].map(str::parse));
     }
 
     #[test]
     fn the_remote_shell_keeps_the_path() {
         let path = "/a b/'$(echo x)';`echo y`\\\"*";
-        let command = format!("ssh://h{path}").parse::<Address>().unwrap().receiver(None, Path::new(""), &[]);
+        let command =
+            Link { address: format!("ssh://h{path}").parse().unwrap(), ssh: None, program: None, config: PathBuf::new() }
+                .receiver(&[]);
         let quoted = command.as_std().get_args().last().unwrap().display().to_string();
         let shown = std::process::Command::new("sh").args(["-c", &format!("printf %s {quoted}")]).output().unwrap();
         assert_eq!(shown.stdout, path.as_bytes());
+    }
+
+    #[test]
+    fn a_greeting_hides_no_report() {
+        let report = serde_json::to_string_pretty(&TargetReport::default()).unwrap();
+        for greeting in ["", "Welcome {all}\n\n"] {
+            assert_eq!(read_report(format!("{greeting}{report}").as_bytes()), Ok(TargetReport::default()));
+        }
     }
 
     #[tokio::test]

@@ -2,20 +2,27 @@
 //!
 //! - `source` compares snapshots and writes streams.
 //! - `target` keeps the snapshots of a directory that receives streams.
-//! - `replicas` has the orders and the timetable of the replications, and `run` carries out one run.
-//! - `link` starts the receiver, here or through ssh.
+//! - `role` admits the receiver of a replica, and promotes it.
+//! - `orders` adds replications, after `trial` has judged the target. `replicas` has their timetable, and `run` carries out one run.
+//! - `link` starts the receiver, here or through ssh. `pace` limits the rate.
 //!
 //! Invariant: a reader that stalls holds up only its own stream. The sender holds no token of a file while it waits.
 //!
 //! Excludes: the effect of a stream. The command `pulsar receive` applies it through ordinary system calls.
 
 mod link;
+mod orders;
+mod pace;
 mod replicas;
+mod role;
 mod run;
 mod source;
 mod target;
+mod trial;
 
 pub use link::{Address, RECEIVER};
+pub use orders::{Start, Wish};
+pub use role::{Applicant, RoleOrder};
 
 use crate::commands::Commands;
 use cluster::config::{Expiry, Origin, Snapshot, SnapshotCommand, Snapshots, Work};
@@ -122,6 +129,27 @@ pub enum Order {
     },
     /// Report the replications.
     Status,
+    /// Like `Add`, with all options. An older daemon would ignore further fields there.
+    Replicate {
+        /// The file system.
+        fs: String,
+        /// The arguments.
+        wish: Wish,
+    },
+    /// Make a file system a replica, and send its last changes.
+    Demote {
+        /// The file system.
+        fs: String,
+    },
+    /// Report or change the role of a file system.
+    Role {
+        /// The file system.
+        fs: String,
+        /// The request.
+        order: RoleOrder,
+    },
+    /// Report the roles of all file systems.
+    Roles,
 }
 
 /// The last step of long work.
@@ -259,8 +287,13 @@ impl Commands {
             Order::Bases { fs, dir } => report(TransferReport::Bases(open(fs).await?.bases(dir))),
             Order::Received { fs, dir, subject } => open(fs).await?.keep_received(dir, subject).await.map(Answer::done),
             Order::Add { fs, target, every_s, ssh } => {
-                self.add_replica(&open(fs).await?, target, *every_s, ssh.clone()).await.map(Answer::done)
+                let wish = Wish { target: target.clone(), every_s: *every_s, ssh: ssh.clone(), ..Wish::default() };
+                Box::pin(self.add_replica(&open(fs).await?, &wish, meter)).await.map(Answer::done)
             }
+            Order::Replicate { fs, wish } => Box::pin(self.add_replica(&open(fs).await?, wish, meter)).await.map(Answer::done),
+            Order::Demote { fs } => self.demote(&open(fs).await?, meter).await.map(Answer::done),
+            Order::Role { fs, order } => Box::pin(open(fs).await?.follow_role_order(order, fd, meter)).await,
+            Order::Roles => self.node.until_member().await.and_then(|()| report(TransferReport::Roles(role::roles(&self.node)))),
             Order::Remove { fs, target } => self.remove_replica(&open(fs).await?, target).await.map(Answer::done),
             Order::Run { fs, target, force } => {
                 let urge = if *force { run::Urge::Force } else { run::Urge::Command };

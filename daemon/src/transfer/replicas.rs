@@ -1,88 +1,91 @@
-//! The orders for the replications, and their timetable.
+//! The timetable of the replications, and the record of their runs.
 //!
 //! Invariants:
-//! - A run starts a program as root. So a node runs only the orders that were given on it, unless it allows services of root.
 //! - A token keeps two runs for one target apart, on all nodes.
+//! - A due run that fails or cannot start leaves its reason in the configuration, and an event.
 
+use super::orders::DAY_S;
 use super::run::{Receipt, RunOptions, Runner, Urge};
-use super::{Address, Meter, Opened, now};
+use super::{Meter, Opened, now};
 use crate::commands::Commands;
 use crate::settings::Settings;
 use cluster::FsId;
-use cluster::config::{Config, Level, Origin, Replica, SnapshotCommand};
+use cluster::config::{Config, Lacks, Level, Replica, ReplicaOptions, SiteCommand, SnapshotCommand, TimeOfDay};
+use fs::transfer::Exclusions;
+use fs::transfer::record::Path;
 use node::Node;
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
+use node::failure::{Context, Failure, Outcome, bail};
 use node::report::events::Kind;
-use node::report::size::{duration, human};
+use node::report::replicas::{Health, ReplicaState};
+use node::report::size::human;
 use node::report::status::node_name;
-use node::report::transfer::ReplicaStatus;
+use node::report::transfer::{Flaws, ReplicaStatus};
 use sld::{Mode, ObjectId};
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// The directory within the state directory that has an empty file for each order that was given on this node.
-const CONSENTS: &str = "replications";
-/// The interval between two runs, unless the order names one.
-const EVERY_S: u64 = 15 * 60;
 /// The interval at which a node looks for due runs.
 const LOOK: Duration = Duration::from_secs(1);
 /// The longest pause after a failed run.
 const RETRY_MAX: Duration = Duration::from_secs(60);
 /// How long a node waits for the token of a target at a time.
 const TURN_TIME_MAX: Duration = Duration::from_secs(2);
-/// The size limit of the command that replaces `ssh`. The configuration holds it.
-const SSH_BYTES_MAX: usize = 1024;
+
+/// The time of the next run. `at` is a time of day at which runs are due.
+fn due(replica: &Replica, at: Option<&TimeOfDay>) -> Option<u64> {
+    let (last, every) = (replica.last?.as_of, replica.every.max(1));
+    Some(match at {
+        None => last.saturating_add(every),
+        Some(at) if every >= DAY_S => at.next(last.saturating_add(every - DAY_S)),
+        Some(at) => at.next(last).min(last - last.saturating_sub(at.last(last)) % every + every),
+    })
+}
 
 /// The seconds until the next run. A snapshot from the future means a clock that was wrong, and must not stop the runs.
-fn due_in(replica: &Replica, now: u64) -> u64 {
-    let left = replica.last.map_or(0, |last| last.as_of.saturating_add(replica.every).saturating_sub(now));
+fn due_in(replica: &Replica, at: Option<&TimeOfDay>, now: u64) -> u64 {
+    let left = due(replica, at).map_or(0, |due| due.saturating_sub(now));
     if left > replica.every.saturating_mul(2) { 0 } else { left }
 }
 
 /// Whether a whole interval has passed since a run was due.
-fn is_overdue(replica: &Replica, now: u64) -> bool {
-    let due = replica.last.map_or(replica.added, |last| last.as_of.saturating_add(replica.every));
-    now.saturating_sub(due) > replica.every
+fn is_overdue(replica: &Replica, at: Option<&TimeOfDay>, now: u64) -> bool {
+    now.saturating_sub(due(replica, at).unwrap_or(replica.added)) > replica.every
 }
 
-/// All replications, each with its file system and its target.
-fn all(config: &Config) -> impl Iterator<Item = (FsId, &str, &String, &Replica)> {
+/// All replications, each with its file system, its target and its options.
+fn all(config: &Config) -> impl Iterator<Item = (FsId, &str, &String, &Replica, ReplicaOptions)> {
     config.filesystems.iter().flat_map(|(id, fs)| {
-        config.snapshots_of(*id).replicas.iter().map(|(target, replica)| (*id, fs.name.as_str(), target, replica))
+        let own = config.snapshots_of(*id);
+        let options = |target| own.sites.options.get(target).cloned().unwrap_or_default();
+        own.replicas.iter().map(move |(target, replica)| (*id, fs.name.as_str(), target, replica, options(target)))
     })
 }
 
 pub(super) fn status(node: &Node) -> Vec<ReplicaStatus> {
     let config = node.config();
-    // A node that is down records no failure.
-    let orphaned = |replica: &Replica| {
-        let is_orphaned = !config.up().contains(&replica.node) && is_overdue(replica, now(node));
-        is_orphaned.then(|| format!("{} is down, and no other node has ended a run in time", node_name(&config, replica.node)))
-    };
-    let describe = |(_, fs, target, replica): (_, &str, &String, &Replica)| ReplicaStatus {
-        fs: fs.into(),
-        target: target.clone(),
-        node: node_name(&config, replica.node),
-        every_s: replica.every,
-        as_of: replica.last.map(|last| last.as_of),
-        next_in_s: due_in(replica, now(node)),
-        last_bytes: replica.last.map(|last| last.bytes),
-        last_s: replica.last.map(|last| last.seconds),
-        failure: Option::from(replica.failure.clone()).or_else(|| orphaned(replica)),
-        has_gaps: replica.failure.has_gaps,
+    let describe = |(id, fs, target, replica, options): (_, &str, &String, &Replica, ReplicaOptions)| {
+        let health = Health::of(config.snapshots_of(id), target, replica, now(node));
+        ReplicaStatus {
+            fs: fs.into(),
+            target: target.clone(),
+            node: node_name(&config, replica.node),
+            every_s: replica.every,
+            as_of: replica.last.map(|last| last.as_of),
+            next_in_s: due_in(replica, options.at.as_ref(), now(node)),
+            last_bytes: replica.last.map(|last| last.bytes),
+            last_s: replica.last.map(|last| last.seconds),
+            failure: replica.failure.stopped_by.clone().or_else(|| health.lacking()),
+            has_gaps: replica.failure.has_gaps,
+            health,
+            options,
+        }
     };
     all(&config).map(describe).collect()
 }
 
 impl Opened {
-    fn replica(&self, target: &str) -> Outcome<Replica> {
-        let missing = || format!("{} has no replication to {target}; 'pulsar replicate status' lists them", self.name);
-        self.snapshots().replicas.remove(target).ok_or_else(|| Failure::new(missing()))
-    }
-
     /// Takes the token of a target, unless another run has it.
     async fn turn(&self, target: &str) -> Outcome<Option<sld::TokenSet>> {
         let [a, b, c, ..] = *blake3::hash(target.as_bytes()).as_bytes();
@@ -92,142 +95,120 @@ impl Opened {
         tokens.context(|| "cannot start the replication".into())
     }
 
-    fn consent(&self, settings: &Settings, target: &str, replica: &Replica) -> PathBuf {
-        let uuid = self.node.config().filesystems.get(&self.id).map(|fs| fs.uuid);
-        let order = serde_json::json!([uuid, target, replica.ssh]).to_string();
-        settings.state_dir.join(CONSENTS).join(blake3::hash(order.as_bytes()).to_hex().as_str())
-    }
-}
-
-impl Commands {
-    pub(super) async fn add_replica(
-        &self,
-        fs: &Opened,
-        target: &str,
-        every: Option<u64>,
-        ssh: Option<String>,
-    ) -> Outcome<String> {
-        let usage = |text: &str| Failure::new(text).code(EXIT_USAGE);
-        let address: Address = target.parse().map_err(|why: String| usage(&why))?;
-        if every == Some(0) {
-            return Err(usage("the interval must be at least one second"));
-        }
-        if ssh.as_ref().is_some_and(|ssh| !address.is_remote() || ssh.len() > SSH_BYTES_MAX) {
-            return Err(usage(&format!("--ssh needs a target that begins with ssh://, and has at most {SSH_BYTES_MAX} bytes")));
-        }
-        let (target, node) = (address.to_string(), self.node.cluster().local());
-        let (old, settings) = (fs.replica(&target).ok(), Settings::load(&self.config)?);
-        let every = every.or(old.as_ref().map(|old| old.every)).unwrap_or(EVERY_S);
-        let ssh = match old {
-            Some(ref old @ Replica { ssh: Some(ref command), .. }) if ssh.is_none() => {
-                // This node would run that command as root.
-                if !fs.consent(&settings, &target, old).exists() {
-                    return Err(usage(&format!("the replication has --ssh {command:?}; repeat that option on this node")));
-                }
-                old.ssh.clone()
-            }
-            _ => ssh,
-        };
-        let replica = Replica { every, node, ssh, added: now(&self.node), last: None, failure: Default::default() };
-        self.node.require(Level::SNAPSHOTS).await?;
-        let file = fs.consent(&settings, &target, &replica);
-        let record = || {
-            let dir = file.parent().unwrap_or(&file);
-            std::fs::create_dir_all(dir).and_then(|()| std::fs::File::create(&file)?.sync_all())?;
-            dir.ancestors().take(2).try_for_each(|dir| std::fs::File::open(dir)?.sync_all())
-        };
-        tokio::task::block_in_place(record).context(|| format!("cannot write {}", file.display()))?;
-        fs.change(SnapshotCommand::Replicate(target.clone(), Some(replica))).await?;
-        let (node, every) = (node_name(&self.node.config(), node), duration(every));
-        Ok(format!("{node} copies {} to {target} every {every}; 'pulsar replicate status' shows the runs", fs.name))
-    }
-
-    pub(super) async fn remove_replica(&self, fs: &Opened, target: &str) -> Outcome<String> {
-        let file = fs.consent(&Settings::load(&self.config)?, target, &fs.replica(target)?);
-        fs.change(SnapshotCommand::Replicate(target.into(), None)).await?;
-        // Another node may have got the order.
-        let _ = std::fs::remove_file(file);
-        let (all, origin, name) = (fs.snapshots(), Origin::Replication(target.into()), &fs.name);
-        let left = all.shown().filter(|snapshot| snapshot.title.origin == origin).map(|snapshot| snapshot.title.name.as_str());
-        let advice = match Vec::from_iter(left).join(" ") {
-            left if left.is_empty() => left,
-            left => format!(
-                "\na new replication and the way back need its snapshots; to free them: pulsar snapshot delete {name} {left}"
-            ),
-        };
-        Ok(format!("{name} is no longer copied to {target}, which keeps its files{advice}"))
-    }
-
-    /// Prepares a run, if this node may carry it out.
-    fn runner<'a>(&'a self, fs: &'a Opened, target: &'a str, urge: Urge, meter: &'a Meter) -> Outcome<Runner<'a>> {
-        let (replica, settings) = (fs.replica(target)?, Settings::load(&self.config)?);
-        let address: Address = target.parse().map_err(Failure::new)?;
-        let is_reachable = address.is_remote() || replica.node == self.node.cluster().local();
-        let has_consent = fs.consent(&settings, target, &replica).exists() || settings.allow.iter().any(|user| user == "root");
-        if !is_reachable || !has_consent {
-            let node = node_name(&self.node.config(), replica.node);
-            bail!("{node} runs the replication to {target}; run it there, or repeat 'pulsar replicate add' here");
-        }
-        Ok(Runner { fs, target, address, replica, config: &self.config, urge, options: RunOptions::default(), meter })
-    }
-
-    /// Carries out a run, and records its result. The caller has the target's token.
-    async fn replicate(&self, fs: &Opened, target: &str, urge: Urge, meter: &Meter) -> Outcome<String> {
-        let (runner, mut views) = (self.runner(fs, target, urge, meter)?, self.node.cluster().view());
-        let result = tokio::select! {
-            biased;
-            _ = views.wait_for(|view| !view.config.snapshots_of(fs.id).replicas.contains_key(target)) => bail!("somebody has removed the replication meanwhile"),
-            result = Box::pin(runner.run()) => result,
-        };
-        let (name, before) = (&fs.name, &runner.replica);
-        match result {
-            Ok((run, Receipt { has_gaps, warnings, .. })) => {
-                let state = if has_gaps { "incomplete" } else { "current" };
-                let text = format!("{name} -> {target}: {state}; this run {} in {} s", human(run.bytes), run.seconds);
-                let text = if warnings.is_empty() { text } else { format!("{text}; {warnings}") };
-                if before.failure.stopped_by.is_some() || before.failure.has_gaps != has_gaps || before.last.is_none() {
-                    self.node.events().add(Kind::Task, has_gaps, text.clone());
-                } else if !warnings.is_empty() {
-                    tracing::warn!("{text}");
-                }
-                Ok(text)
-            }
-            Err(failure) => {
-                let text = format!("cannot copy {name} to {target}: {failure}");
-                if before.failure.stopped_by.is_none() {
-                    self.node.events().add(Kind::Task, true, text.clone());
-                }
-                if before.failure.stopped_by.as_ref() != Some(&failure.message) {
-                    fs.change(SnapshotCommand::Ran(target.into(), Err(failure.message))).await?;
-                }
-                Err(Failure::new(text))
-            }
-        }
-    }
-
-    pub(super) async fn replicate_now(&self, fs: &Opened, target: &str, urge: Urge, meter: &Meter) -> Outcome<String> {
-        self.runner(fs, target, urge, meter)?;
+    pub(super) async fn wait_for_turn(&self, target: &str, meter: &Meter) -> Outcome<sld::TokenSet> {
         loop {
-            if let Some(_turn) = fs.turn(target).await? {
-                return self.replicate(fs, target, urge, meter).await;
+            if let Some(turn) = self.turn(target).await? {
+                return Ok(turn);
             }
             meter.set("waiting for another run", 0, 0);
         }
     }
 
-    async fn replicate_if_due(&self, fs: &str, target: &str) -> Outcome<()> {
-        let (fs, meter) = (Opened::new(&self.node, fs).await?, Meter::default());
-        self.runner(&fs, target, Urge::Timetable, &meter)?;
-        let turn = fs.turn(target).await?.ok_or_else(|| Failure::new("another run has not ended"))?;
-        if due_in(&fs.replica(target)?, now(&self.node)) == 0 {
-            self.replicate(&fs, target, Urge::Timetable, &meter).await?;
+    /// Stores the counts that a target has reported, if all nodes know counts.
+    pub(super) async fn record_flaws(&self, target: &str, flaws: &Flaws) -> Outcome<Lacks> {
+        let Flaws { skipped: files, refused_owners: owners, refused_attributes: attributes, differences, .. } = *flaws;
+        let (lacks, known) = (Lacks { files, owners, attributes, differences }, self.snapshots().sites.lacks.remove(target));
+        if known.unwrap_or_default() != lacks && self.node.config().level >= Level::HOLDS {
+            self.node.change_sites(self.id, SiteCommand::Lacks(target.into(), lacks)).await?;
         }
-        drop(turn);
-        Ok(())
+        Ok(lacks)
+    }
+}
+
+impl Commands {
+    /// Prepares a run, if this node may carry it out.
+    pub(super) fn runner<'a>(&'a self, fs: &'a Opened, target: &'a str, urge: Urge, meter: &'a Meter) -> Outcome<Runner<'a>> {
+        let (orders, settings) = (fs.replica(target)?, Settings::load(&self.config)?);
+        let (route, (replica, options)) = (fs.route(target, &orders), orders);
+        let (link, is_own) = (self.link(&route)?, replica.node == self.node.cluster().local());
+        let node = node_name(&self.node.config(), replica.node);
+        match route.has_consent(&settings) {
+            true if is_own || link.address.is_remote() => {}
+            _ if is_own => bail!("the state directory of {node} has lost the order; repeat 'pulsar replicate add' there"),
+            _ => bail!("{node} runs the replication to {target}; run it there, or repeat 'pulsar replicate add' here"),
+        }
+        let ReplicaOptions { dir, exclude, in_place, rate, .. } = options;
+        let names = dir.iter().flat_map(|dir| dir.split('/')).filter(|name| !name.is_empty());
+        let dir = names.fold(Path::default(), |above, name| above.join(name.as_bytes()));
+        let options = RunOptions { dir, exclude: Exclusions::new(&exclude).map_err(Failure::new)?, in_place };
+        Ok(Runner { fs, target, link, rate, replica, urge, options, meter })
+    }
+
+    /// Records why a run has failed. Returns the failure for a user.
+    async fn record_failure(&self, (id, name): (FsId, &str), target: &str, why: Failure) -> Failure {
+        let (config, local) = (self.node.config(), self.node.cluster().local());
+        let text = format!("cannot copy {name} to {target}: {why}");
+        if let Some(before) = config.snapshots_of(id).replicas.get(target) {
+            let why = if before.node == local { why.message } else { format!("on {}: {why}", node_name(&config, local)) };
+            if before.failure.stopped_by.is_none() {
+                self.node.events().add(Kind::Task, true, text.clone());
+            }
+            if before.failure.stopped_by.as_ref() != Some(&why)
+                && let Err(error) = self.node.change_snapshots(id, SnapshotCommand::Ran(target.into(), Err(why))).await
+            {
+                tracing::warn!("cannot record the failure of a replication: {error}");
+            }
+        }
+        Failure::new(text)
+    }
+
+    /// Carries out a run, and records its result. The caller has the target's token.
+    pub(super) async fn replicate(&self, fs: &Opened, target: &str, urge: Urge, meter: &Meter) -> Outcome<String> {
+        let (runner, mut views) = (self.runner(fs, target, urge, meter)?, self.node.cluster().view());
+        let before = Health::of(&fs.snapshots(), target, &runner.replica, now(&self.node));
+        let result = tokio::select! {
+            biased;
+            _ = views.wait_for(|view| !view.config.snapshots_of(fs.id).replicas.contains_key(target)) => bail!("somebody has removed the replication meanwhile"),
+            result = Box::pin(runner.run()) => result,
+        };
+        let (run, Receipt { has_gaps, flaws, warnings }) = match result {
+            Ok(ended) => ended,
+            Err(why) => return Err(self.record_failure((fs.id, &fs.name), target, why).await),
+        };
+        let (lacks, is_whole) = (fs.record_flaws(target, &flaws).await?, !has_gaps && flaws.is_whole());
+        let after = Health { state: if is_whole { ReplicaState::Whole } else { ReplicaState::Degraded }, lacks };
+        let state = if is_whole { "current" } else { "incomplete" };
+        let text = format!("{} -> {target}: {state}; this run {} in {} s", fs.name, human(run.bytes), run.seconds);
+        let has_warned = !warnings.is_empty();
+        let text = Vec::from_iter([text].into_iter().chain(after.lacking()).chain(has_warned.then_some(warnings))).join("; ");
+        if before.state != after.state {
+            self.node.events().add(Kind::Task, !is_whole, text.clone());
+        } else if has_warned {
+            tracing::warn!("{text}");
+        }
+        Ok(text)
+    }
+
+    pub(super) async fn replicate_now(&self, fs: &Opened, target: &str, urge: Urge, meter: &Meter) -> Outcome<String> {
+        self.runner(fs, target, urge, meter)?;
+        let _turn = fs.wait_for_turn(target, meter).await?;
+        self.replicate(fs, target, urge, meter).await
+    }
+
+    async fn replicate_if_due(&self, id: FsId, name: &str, target: &str) -> Outcome<()> {
+        let (fs, meter) = match Opened::new(&self.node, name).await {
+            Ok(fs) => (fs, Meter::default()),
+            Err(why) => return Err(self.record_failure((id, name), target, why).await),
+        };
+        let _turn = fs.turn(target).await?.ok_or_else(|| Failure::new("another run has not ended"))?;
+        let ((replica, ReplicaOptions { at, .. }), now) = (fs.replica(target)?, now(&self.node));
+        let why = match self.runner(&fs, target, Urge::Timetable, &meter).map(drop) {
+            _ if due_in(&replica, at.as_ref(), now) > 0 => return Ok(()),
+            Ok(()) => return self.replicate(&fs, target, Urge::Timetable, &meter).await.map(drop),
+            Err(why) if replica.node == self.node.cluster().local() => why,
+            // A node that may take over has had an interval for its own run, and its failure says more.
+            Err(why) if !is_overdue(&replica, at.as_ref(), now) || replica.failure.stopped_by.is_some() => return Err(why),
+            Err(_) => {
+                let node = node_name(&self.node.config(), replica.node);
+                Failure::new(format!("{node} is down, and no other node has ended a run in time"))
+            }
+        };
+        Err(self.record_failure((id, name), target, why).await)
     }
 
     /// Starts the runs that are due. A replication belongs to its node, and to all others while that one is down.
     pub(crate) async fn follow_replicas(self: Arc<Self>) {
+        self.answer_for_targets();
         let (mut runs, mut busy) = (JoinSet::new(), BTreeSet::new());
         loop {
             tokio::time::sleep(LOOK).await;
@@ -235,14 +216,14 @@ impl Commands {
                 busy.remove(&ended);
             }
             let (cluster, config) = (self.node.cluster(), self.node.config());
-            for (id, fs, target, replica) in all(&config).filter(|_| cluster.lease_valid()) {
+            for (id, fs, target, replica, options) in all(&config).filter(|_| cluster.lease_valid()) {
                 let is_own = replica.node == cluster.local() || !config.up().contains(&replica.node);
                 // New orders end the pause after a failure.
                 let key = (id, target.clone(), replica.added);
-                if is_own && due_in(replica, now(&self.node)) == 0 && busy.insert(key.clone()) {
+                if is_own && due_in(replica, options.at.as_ref(), now(&self.node)) == 0 && busy.insert(key.clone()) {
                     let (this, fs, pause) = (self.clone(), fs.to_owned(), RETRY_MAX.min(Duration::from_secs(replica.every)));
                     runs.spawn(async move {
-                        if let Err(error) = Box::pin(this.replicate_if_due(&fs, &key.1)).await {
+                        if let Err(error) = Box::pin(this.replicate_if_due(id, &fs, &key.1)).await {
                             tracing::debug!("no run of a replication: {error}");
                             tokio::time::sleep(pause).await;
                         }
@@ -262,7 +243,15 @@ mod tests {
     #[test]
     fn a_wrong_clock_stops_no_replication() {
         let replica = Replica { every: 60, last: Some(Run { as_of: 1000, ..Run::default() }), ..Replica::default() };
-        assert_eq!([100, 999, 1050, 1060, 5000].map(|now| due_in(&replica, now)), [0, 61, 10, 0, 0]);
-        assert_eq!([100, 1120, 1121].map(|now| is_overdue(&replica, now)), [false, false, true]);
+        assert_eq!([100, 999, 1050, 1060, 5000].map(|now| due_in(&replica, None, now)), [0, 61, 10, 0, 0]);
+        assert_eq!([100, 1120, 1121].map(|now| is_overdue(&replica, None, now)), [false, false, true]);
+    }
+
+    #[test]
+    fn runs_keep_their_time_of_day() {
+        let after = |every, as_of| Replica { every, last: Some(Run { as_of, ..Run::default() }), ..Replica::default() };
+        let at = TimeOfDay { minute: 120, ..TimeOfDay::default() };
+        let hours = |every: u64, last: u64| due(&after(every * 3600, last * 3600 + 5), Some(&at)).map(|due| due / 3600);
+        assert_eq!([hours(24, 25), hours(24, 26), hours(24, 40), hours(6, 27), hours(48, 26)], [26, 50, 50, 32, 74].map(Some));
     }
 }

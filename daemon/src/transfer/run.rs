@@ -2,20 +2,18 @@
 //!
 //! Invariant: the source keeps the snapshots that the target has, or has in part. Only the target's answer tells which these are.
 
-use super::link::converse;
+use super::link::{Link, converse, read_report};
+use super::pace::Paced;
 use super::source::Stream;
-use super::{Address, Meter, Opened};
+use super::{Meter, Opened};
 use cluster::config::{Origin, Replica, Run, Snapshot, SnapshotCommand, Snapshots};
 use cluster::ids::hex;
 use fs::transfer::{Exclusions, Scope};
 use node::failure::{Context, Failure, Outcome, bail};
 use node::report::transfer::{Flaws, SnapshotId, TargetReport};
-use std::path::Path;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a target may take to report its state.
-const STATE_TIME_MAX: Duration = Duration::from_secs(60);
 /// How long a receiver may take nothing. One record can make it remove a large tree.
 const STALL_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 
@@ -90,17 +88,13 @@ pub(super) struct Receipt {
     pub(super) warnings: String,
 }
 
-fn read_report(output: &[u8]) -> Outcome<TargetReport> {
-    serde_json::from_slice(output).context(|| "cannot read the target's state; its login must print nothing".into())
-}
-
 pub(super) struct Runner<'a> {
     pub(super) fs: &'a Opened,
     pub(super) target: &'a str,
-    pub(super) address: Address,
+    pub(super) link: Link,
+    /// The limit on the stream, in bytes a second.
+    pub(super) rate: Option<u64>,
     pub(super) replica: Replica,
-    /// The file with this node's settings.
-    pub(super) config: &'a Path,
     pub(super) urge: Urge,
     pub(super) options: RunOptions,
     pub(super) meter: &'a Meter,
@@ -108,13 +102,14 @@ pub(super) struct Runner<'a> {
 
 impl Runner<'_> {
     fn receiver(&self, options: &[&str]) -> tokio::process::Command {
-        self.address.receiver(self.replica.ssh.as_deref(), self.config, options)
+        self.link.receiver(options)
     }
 
     async fn plan(&self) -> Outcome<Plan> {
         self.meter.set("asking the target", 0, 0);
-        let ((), printed) = converse(self.receiver(&["--state", "--json"]), STATE_TIME_MAX, |_| async { Ok(()) }).await?;
-        plan(&self.fs.snapshots(), &read_report(&printed.output)?, self.replica.last.is_some(), self.urge == Urge::Force)
+        let report = self.link.state().await?;
+        self.fs.judge(&report, |pair| pair.check_role())?;
+        plan(&self.fs.snapshots(), &report, self.replica.last.is_some(), self.urge == Urge::Force)
     }
 
     /// Deletes this replication's snapshots, except the needed one and a number of the newest.
@@ -130,7 +125,7 @@ impl Runner<'_> {
         let (began, stream) =
             (Instant::now(), Stream { from, to, scope: Scope { dir: self.options.dir.clone(), only: None }, position });
         let receiver = self.receiver(if self.urge == Urge::Force { &["--json", "--force"] } else { &["--json"] });
-        let feed = |input| self.fs.send(&stream, input, STALL_TIME_MAX, self.meter);
+        let feed = |input| self.fs.send(&stream, Paced::new(input, self.rate), STALL_TIME_MAX, self.meter);
         let (bytes, printed) = converse(receiver, STALL_TIME_MAX, feed).await?;
         let TargetReport { has_gaps, flaws, .. } = read_report(&printed.output)?;
         *run = Run { as_of: stream.to.title.taken, bytes: run.bytes + bytes, seconds: run.seconds + began.elapsed().as_secs() };

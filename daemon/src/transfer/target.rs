@@ -2,9 +2,9 @@
 
 use super::Opened;
 use super::source::version;
-use cluster::config::{Origin, Snapshot};
+use cluster::config::{Origin, Role, Snapshot, SnapshotCommand};
 use fs::transfer::record::{Path, Subject};
-use node::failure::Outcome;
+use node::failure::{Outcome, bail};
 use node::report::names::show_path;
 use node::report::transfer::SnapshotId;
 
@@ -34,11 +34,23 @@ impl Opened {
                 self.take(&subject.to.name, origin, Some(subject.to.uuid)).await?
             }
         };
+        // Programs may have written before the cut, so the snapshot must not keep the source's identity.
+        if taken.has_arrived_whole() && self.snapshots().sites.role == Some(Role::Promoted) {
+            let all = self.snapshots();
+            self.delete(all.in_this_role().filter(|own| own.number == taken.number)).await?;
+            bail!("{}", super::role::PROMOTED);
+        }
         let mut replicas = own();
         replicas.retain(|own| matches!(own.title.origin, Origin::Received { is_replica: true, .. }));
-        self.delete(replicas.iter().rev().skip(REPLICAS_KEPT)).await?;
+        for old in &replicas[..replicas.len().saturating_sub(REPLICAS_KEPT)] {
+            self.node.retire_received(self.id, old).await?;
+        }
         let all = self.snapshots();
         let from = subject.from.as_ref().and_then(|from| all.shown().find(|own| own.title.uuid == from.uuid));
+        // The stream builds on what this replica has sent, so the direction has turned.
+        if let Some(target) = from.and_then(|from| all.holder(from)).filter(|_| all.sites.is_read_only() && subject.is_replica) {
+            self.change(SnapshotCommand::Replicate(target.into(), None)).await?;
+        }
         self.node.note_common(self.id, from, &taken).await?;
         Ok(taken.title.name)
     }

@@ -124,7 +124,7 @@ impl FileSystem {
     pub(crate) fn access(&self, inode: &Inode) -> Option<Access> {
         let due = due(self.access_policy(inode), inode, self.now())?;
         let Inode { ino, generation, atime, mtime, ctime, .. } = *inode;
-        Some(Access { ino, generation, atime, mtime, ctime, due })
+        (!self.disk().snapshots().sites.is_read_only()).then_some(Access { ino, generation, atime, mtime, ctime, due })
     }
 
     /// Sets the access time after a read, now or later. The caller must hold no token of the inode.

@@ -43,6 +43,7 @@ mod reclaim;
 mod remove;
 mod rename;
 mod rescue;
+mod role;
 mod stream;
 mod time;
 mod trees;
@@ -153,6 +154,7 @@ pub struct State {
     removed: reclaim::Removed,
     /// This node's shares of the quotas.
     pub(crate) shares: crate::store::shares::Shares,
+    receivers: crate::store::receivers::Receivers,
     /// The snapshots that were read last, the newest at the end.
     pub(crate) views: Mutex<Vec<(Cut, Arc<FileSystem>)>>,
     /// Called when an inode has lost its last name.
@@ -273,6 +275,7 @@ impl FileSystem {
             accesses: access::Accesses::default(),
             removed: reclaim::Removed::default(),
             shares: Default::default(),
+            receivers: Default::default(),
             views: Default::default(),
             on_removal: OnceLock::new(),
         };

@@ -4,7 +4,7 @@
 //! that names an inode also says which generation it expects.
 //!
 //! An operation can wait for long, and its program can lose the right to change anything meanwhile. So each commit asks the
-//! call's [`Author`] first.
+//! call's [`Author`] first, and checks the role of the file system.
 //!
 //! Invariant: a call never reads or changes another generation of an inode than the one that it expects. It expects nothing of
 //! the inodes that it finds by name.
@@ -13,6 +13,7 @@
 
 use super::inode::Ino;
 use crate::error::{FsError, Result};
+use cluster::config::{RoleChanges, Sites};
 use parking_lot::Mutex;
 use sld::{CommitMark, ObjectId, Operation};
 use smallvec::SmallVec;
@@ -48,6 +49,8 @@ pub struct Call {
     /// A request names at most three inodes.
     expected: Mutex<SmallVec<[(Ino, u64); 3]>>,
     author: OnceLock<Box<dyn Author>>,
+    /// Set if the author is a receiver.
+    admitted: OnceLock<RoleChanges>,
     is_of_service: AtomicBool,
 }
 
@@ -66,6 +69,10 @@ impl Call {
         let _ = self.author.set(Box::new(author));
     }
 
+    pub(crate) fn set_admitted(&self, changes: RoleChanges) {
+        let _ = self.admitted.set(changes);
+    }
+
     /// Declares that a service inside the daemon makes the call. See [`Operation::is_of_service`].
     pub fn set_of_service(&self) {
         self.is_of_service.store(true, Ordering::Relaxed);
@@ -81,12 +88,11 @@ impl Call {
         if is_other { Err(FsError::Stale) } else { Ok(()) }
     }
 
-    /// Fails if the author refuses a commit. Upkeep that an operation does for other objects always passes.
-    pub(crate) fn check_commit(&self, operation: &Operation) -> Result<()> {
-        match self.author.get() {
-            Some(author) if operation.writes.iter().any(|w| w.object == author.object()) && !author.may_commit() => {
-                Err(FsError::Refused)
-            }
+    /// Fails if the author or the role refuses a commit. Upkeep that an operation does for other objects always passes.
+    pub(crate) fn check_commit(&self, operation: &Operation, sites: &Sites) -> Result<()> {
+        match self.author.get().filter(|author| operation.writes.iter().any(|w| w.object == author.object())) {
+            Some(author) if !author.may_commit() => Err(FsError::Refused),
+            Some(_) if !sites.lets_write(self.admitted.get().copied()) => Err(FsError::ReadOnly),
             _ => Ok(()),
         }
     }

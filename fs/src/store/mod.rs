@@ -9,5 +9,6 @@ pub(crate) mod history;
 pub mod inode;
 mod keep;
 pub mod parents;
+pub mod receivers;
 pub(crate) mod shares;
 pub mod transaction;

@@ -285,7 +285,7 @@ impl<'a> Transaction<'a> {
     /// Commits the changes. It waits only for a cut, and for the blocks that snapshots need.
     ///
     /// # Errors
-    /// `Refused`, `NoSpace`, `OverQuota`, `NeedsShare`, and those of the disk. Nothing is applied in that case.
+    /// `Refused`, `ReadOnly`, `NoSpace`, `OverQuota`, `NeedsShare`, and those of the disk. Nothing is applied in that case.
     pub(crate) async fn commit(mut self) -> Result<()> {
         let mut op = std::mem::take(&mut self.op);
         while !op.writes.is_empty() {
@@ -322,7 +322,7 @@ impl<'a> Transaction<'a> {
     }
 
     fn submit(&self, mut op: Operation, snapshots: &Snapshots, transfers: Vec<Transfer>) -> Result<()> {
-        self.call.map_or(Ok(()), |call| call.check_commit(&op))?;
+        self.call.map_or(Ok(()), |call| call.check_commit(&op, &snapshots.sites))?;
         (op.revision, op.is_of_service) = (snapshots.revision, self.call.is_some_and(Call::is_of_service));
         let commit = || Ok(self.disk.commit_for(op, self.call.map(|call| call as _))?);
         match self.shares.filter(|_| !transfers.is_empty() && self.duty != Duty::Repair) {

@@ -21,7 +21,7 @@ pub(crate) enum Source {
     Mappings,
 }
 
-struct Call {
+pub(crate) struct Call {
     fence: Arc<Fence>,
     ino: Ino,
     source: Source,
@@ -34,6 +34,11 @@ struct Call {
 }
 
 impl Call {
+    /// The caller's process. The pages of a mapping have none.
+    pub(crate) fn process(&self) -> Option<u32> {
+        (!matches!(self.source, Source::Mappings)).then(|| self.actors[0].process)
+    }
+
     /// Whether the change may be older than the last time that this node was declared dead, and its program is dead as well.
     fn is_late(&self) -> bool {
         if self.calm.is_some() && self.calm == self.fence.calm_since() {
@@ -93,12 +98,7 @@ impl Fence {
     ///
     /// # Errors
     /// `Refused` if the source may change nothing.
-    pub(crate) async fn admit(
-        self: &Arc<Self>,
-        source: Source,
-        ino: Ino,
-        generation: Option<u64>,
-    ) -> Result<impl Author + use<>, FsError> {
+    pub(crate) async fn admit(self: &Arc<Self>, source: Source, ino: Ino, generation: Option<u64>) -> Result<Call, FsError> {
         let calm = self.calm_since();
         let threads: SmallVec<[Thread; 1]> = match source {
             Source::Thread(thread) | Source::Synchronous(thread) => [thread].into(),

@@ -174,8 +174,8 @@ impl Context {
         match result {
             Err(FsError::Refused) if stored => self.drop_stores(self.ino(ino)),
             Err(_) if stored && is_spoiled(target) => self.drop_stores(self.ino(ino)),
-            // A flag of `chattr` forbids these stores. No acknowledged data is lost.
-            Err(FsError::NotPermitted) if stored => self.hide_stores(self.ino(ino)),
+            // A flag of `chattr` or the role forbids these stores. No acknowledged data is lost.
+            Err(FsError::NotPermitted | FsError::ReadOnly) if stored => self.hide_stores(self.ino(ino)),
             _ => {}
         }
         if let Some(changing) = changing {

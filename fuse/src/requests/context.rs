@@ -123,7 +123,7 @@ impl Context {
     /// Lets the request change a file, or the names in a directory. The fence checks each of its commits again.
     ///
     /// # Errors
-    /// `Refused` if the source may change nothing.
+    /// `Refused` if the source may change nothing, and `ReadOnly` in a replica.
     pub(crate) async fn admit(&self, source: Source, ino: Ino) -> Result<(), FsError> {
         self.admit_to(source, ino, false).await
     }
@@ -132,8 +132,8 @@ impl Context {
     pub(crate) async fn admit_to(&self, source: Source, ino: Ino, contents: bool) -> Result<(), FsError> {
         self.fence.make_room(self.fs.disk()).await;
         let author = self.fence.admit(source, ino, contents.then(|| self.cache.generation(ino.0).unwrap_or(0))).await?;
-        self.fs.call().expect("only a request changes a mount for a program").set_author(author);
-        Ok(())
+        let process = author.process();
+        self.fs.act_for(author, process)
     }
 
     /// The notifications that the kernel knows.

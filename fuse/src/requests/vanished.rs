@@ -112,6 +112,9 @@ impl Context {
     /// Opens a file that a call has found. In the retry it still exists (`find`). So only a call that refers to a file by its
     /// handle gets a second `ESTALE`. File servers rely on that.
     pub(crate) async fn open_found(&self, thread: u32, actor: &Actor, ino: Ino, flags: OpenFlags) -> Result<Attributes, FsError> {
+        if flags.write {
+            self.fs.require_writable(Some(actor.process))?;
+        }
         let opened = self.fs.open(ino, flags).await.map_err(|error| self.vanished.note(thread, error))?;
         self.vanished.forget(thread);
         if flags.read && !self.fence.may_read(actor, ino, opened.generation).await {

@@ -7,6 +7,7 @@ pub mod locks;
 pub mod losses;
 pub mod names;
 pub mod quotas;
+pub mod replicas;
 pub(crate) mod resyncs;
 pub mod size;
 pub mod snapshots;

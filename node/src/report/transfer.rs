@@ -17,6 +17,10 @@ pub enum TransferReport {
     Scope(Scope),
     /// The replications of all file systems.
     Replicas(Vec<ReplicaStatus>),
+    /// The file systems that are replicas, or have been.
+    Roles(Vec<super::replicas::RoleStatus>),
+    /// A file system as the target of another site.
+    Site(super::replicas::SiteReport),
 }
 
 /// One line of `pulsar snapshot diff`.
@@ -98,6 +102,9 @@ pub struct TargetReport {
     /// Whether a stream in place was dropped, and has left it between two snapshots.
     #[serde(default)]
     pub is_torn: bool,
+    /// Whether the directory can take a copy. Older versions do not tell.
+    #[serde(default)]
+    pub place: Option<super::replicas::PlaceReport>,
 }
 
 /// How a copy falls short of its snapshot. Each count covers the whole copy, and not only the last run.
@@ -177,6 +184,12 @@ pub struct ReplicaStatus {
     pub last_s: Option<u64>,
     /// Why the runs since then have failed, or that the target has gaps, or both.
     pub failure: Option<String>,
+    /// The state of the copy.
+    #[serde(flatten)]
+    pub health: super::replicas::Health,
+    /// The options of the replication.
+    #[serde(default)]
+    pub options: cluster::config::ReplicaOptions,
     /// Whether the target lacks files that it has refused.
     #[serde(default)]
     pub has_gaps: bool,

@@ -94,6 +94,9 @@ impl Node {
             let remedy = format!("leave it out, or run 'pulsar replicate remove {name} {target}' first");
             bail!("nothing was deleted: the replication to {target} needs {held}; {remedy}");
         }
+        if let Some(whole) = all.last_whole().filter(|whole| numbers.contains(&whole.number)) {
+            bail!("nothing was deleted: {} is the last whole state of the replica {name}; leave it out", whole.title.name);
+        }
         let tagged = |snapshot: &Snapshot| config.retention_of(id).tags_of(snapshot.number).next();
         if let Some((held, tag)) = chosen.iter().find_map(|snapshot| Some((&snapshot.title.name, tagged(snapshot)?))) {
             let remedy = format!("leave it out, or run 'pulsar snapshot release {name}@{held} --tag {tag}' first");

@@ -153,7 +153,8 @@ impl Node {
         let taken = schedule::taken(config.snapshots_of(id));
         self.delete_snapshots(id, periods.surplus(&taken)).await?;
         let (is_due, may_delete) = (periods.is_due(&taken, now), periods.schedule.deletes_when_full);
-        if !is_due && !may_delete {
+        // A cut could meet a replica in the middle of a stream, and its source could fill it to get its history deleted.
+        if config.snapshots_of(id).sites.is_read_only() || !is_due && !may_delete {
             return Ok(());
         }
         // The free space must be newer than the news of a sweep's end.

@@ -13,6 +13,7 @@ mod install;
 mod kv;
 mod leave;
 mod locks;
+mod login;
 mod losses;
 mod mkfs;
 mod mount;
@@ -24,6 +25,7 @@ mod reference;
 mod replicate;
 mod restart;
 mod restore;
+mod role;
 mod salvage;
 mod send;
 mod snapshot;
@@ -552,7 +554,7 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Explain { code } => explain::run(code.as_deref()),
         Command::Replicate(command) => replicate::run(place, command),
         Command::Send(args) => send::run(place, args),
-        Command::Receive(args) => receive::run(place, &args),
+        Command::Receive(args) => login::receive(place, &args),
         Command::Sync => tasks::sync(place),
         Command::Dev(args) => dev::run(&args),
         Command::Install(args) => install::run(&args),

@@ -39,19 +39,21 @@ impl<F: AsFd> Read for Impatient<'_, F> {
 #[derive(Clone, Debug, Args)]
 pub(super) struct ReceiveArgs {
     /// The directory, on any file system. The first stream needs an empty or a new one
-    dir: PathBuf,
+    pub(super) dir: PathBuf,
     /// Only print what the directory has received
     #[arg(long)]
     state: bool,
     /// Undo the changes that others have made in a directory on Pulsar. A snapshot keeps them. Skip the files that the directory refuses
     #[arg(long, conflicts_with = "state")]
-    force: bool,
+    pub(super) force: bool,
     /// Only drop the stream that has arrived in part
     #[arg(long, conflicts_with_all = ["state", "force"])]
     drop: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    pub(super) login: super::login::Login,
 }
 
 fn report(place: &Place, dir: &Path) -> Outcome<TargetReport> {
@@ -143,7 +145,7 @@ fn prepare(site: &Site, target: &mut Target<'_>, subject: &Subject, force: bool)
 }
 
 /// Returns the name of the snapshot, and the size of the stream.
-fn receive(place: &Place, ReceiveArgs { dir, force, .. }: &ReceiveArgs) -> Outcome<(String, u64)> {
+fn receive(place: &Place, args @ ReceiveArgs { dir, force, .. }: &ReceiveArgs) -> Outcome<(String, u64)> {
     let plain = |error: &dyn std::fmt::Display| Failure::new(error.to_string());
     let patience = Cell::new(None);
     let input = BufReader::with_capacity(256 << 10, Impatient(std::io::stdin(), &patience));
@@ -152,6 +154,7 @@ fn receive(place: &Place, ReceiveArgs { dir, force, .. }: &ReceiveArgs) -> Outco
     if subject.from.is_none() && !dir.exists() {
         std::fs::create_dir(dir).context(|| "cannot create it".into())?;
     }
+    super::role::admit(place, args, Some(&subject))?;
     let site = Site::of(place, dir)?;
     let sync = |root: &OwnedFd| site.as_ref().map_or_else(|| Ok(rustix::fs::syncfs(root)?), |site| site.sync(root));
     let mut target = Target::open(dir, &sync).map_err(|error| plain(&error))?;
@@ -186,6 +189,7 @@ pub(super) fn settle(place: &Place, dir: &Path) -> Outcome<TargetReport> {
 pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
     let dir = &args.dir;
     if args.drop {
+        super::role::admit(place, args, None)?;
         settle(place, dir)?;
     } else if !args.state {
         if std::io::stdin().is_terminal() {
@@ -197,7 +201,7 @@ pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
         }
     }
     if args.json {
-        return json(&report(place, dir)?).map(|()| 0);
+        return json(&TargetReport { place: Some(super::role::describe(place, args)?), ..report(place, dir)? }).map(|()| 0);
     }
     if args.state || args.drop {
         print_state(dir, &report(place, dir)?);

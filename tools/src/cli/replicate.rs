@@ -1,14 +1,16 @@
 //! `pulsar replicate`: keeps copies of file systems at other sites.
 
-use super::send::{ask, ask_text};
-use super::{Format, Place};
+use super::send::{ask, ask_text, inner_path};
+use super::{Format, Place, role};
 use crate::show::json;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
+use cluster::config::{ReplicaOptions, TimeOfDay};
 use daemon::control::client::Client;
-use daemon::transfer::{Address, Order};
-use node::failure::{Outcome, bail};
+use daemon::transfer::{Address, Order, Start, Wish};
+use node::failure::{Cause, Outcome, bail};
 use node::report::answer::Answer;
-use node::report::size::{duration, human};
+use node::report::replicas::{ReplicaState, RoleStatus, describe_role};
+use node::report::size::{Size, duration, human};
 use node::report::status::SCHEMA_VERSION;
 use node::report::transfer::{ReplicaStatus, TransferReport};
 use std::time::{Duration, UNIX_EPOCH};
@@ -18,32 +20,46 @@ const TIME_MAX: u64 = 253_402_300_799;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ReplicateCommand {
-    /// Copy a file system to a directory regularly, from this node; or change such an order
+    /// Try a directory, and copy a file system there regularly, from this node; or change such an order
     Add {
-        /// Name of the file system
-        fs: String,
-        /// An empty directory: ssh://[USER@]HOST[:PORT]/PATH, or an absolute path on this node
-        target: Address,
-        /// The interval between two runs [default: as before, or 15m]
-        #[arg(long, value_name = "TIME", value_parser = super::token::time)]
-        every: Option<Duration>,
-        /// The program that replaces ssh, with its options [default: as before]
-        #[arg(long, value_name = "COMMAND")]
-        ssh: Option<String>,
+        #[command(flatten)]
+        orders: Orders,
+        /// Take a directory that rsync or a carried disk has filled, and send only what differs
+        #[arg(long)]
+        adopt: bool,
     },
-    /// Show how old each copy is, and why runs fail. Exits with 1 if one fails
-    Status(Format),
-    /// Bring the copies of a file system up to date now
+    /// Show the state of each copy, and the replicas of this cluster. Exits with 1 if a copy is degraded, late or failing
+    #[command(visible_alias = "list", alias = "ls")]
+    Status {
+        /// Name of the file system [default: all]
+        fs: Option<String>,
+        #[command(flatten)]
+        format: Format,
+    },
+    /// Bring copies up to date now
     Run {
-        /// Name of the file system
-        fs: String,
+        /// Name of the file system [default: all]
+        fs: Option<String>,
         /// The target [default: all]
         target: Option<Address>,
         /// Undo the changes that others have made in a target on Pulsar, skip the files that it refuses, or fill a target that has lost its contents
         #[arg(long, requires = "target")]
         force: bool,
     },
+    /// Make a replica writable at its last whole state, and refuse its source from now on
+    Promote {
+        /// Name of the file system
+        fs: String,
+    },
+    /// Make a file system a replica, which programs can only read. Its copies get its last changes
+    Demote {
+        /// Name of the file system
+        fs: String,
+    },
+    /// Turn the direction round: make this file system the source, and its old source the replica
+    Reverse(Orders),
     /// End a replication. The target keeps its files
+    #[command(aliases = ["rm", "destroy", "delete"])]
     Remove {
         /// Name of the file system
         fs: String,
@@ -52,42 +68,140 @@ pub(super) enum ReplicateCommand {
     },
 }
 
-fn replicas(client: &Client) -> Outcome<Vec<ReplicaStatus>> {
-    expect_answer!(ask(client, Order::Status)?, Answer::Transfer(TransferReport::Replicas(replicas)) => Ok(replicas))
+#[derive(Debug, Args)]
+pub(super) struct Orders {
+    /// Name of the file system
+    fs: String,
+    /// The directory: [USER@]HOST:/PATH, ssh://[USER@]HOST[:PORT]/PATH, or an absolute path on this node
+    target: Address,
+    /// The interval between two runs, or hourly, daily or weekly [default: 15m, or daily with --at]
+    #[arg(long, value_name = "TIME", value_parser = interval)]
+    every: Option<Duration>,
+    /// Begin a run at this time: 02:30 in this machine's zone, or '02:30 Europe/Berlin'
+    #[arg(long, value_name = "TIME", value_parser = super::time_of_day::parse)]
+    at: Option<TimeOfDay>,
+    /// The most bytes that a run sends in a second
+    #[arg(long, value_name = "SIZE", value_parser = rate)]
+    rate: Option<u64>,
+    /// Copy only this directory, as a path from the root of the file system
+    #[arg(long, value_name = "PATH")]
+    dir: Option<std::path::PathBuf>,
+    /// Leave out a path like /scratch, or all names like '*.tmp'. Repeat the option for more
+    #[arg(long, value_name = "PATTERN")]
+    exclude: Vec<String>,
+    /// Change the copy while the data arrives. That needs less space, but a broken run leaves the copy inconsistent
+    #[arg(long)]
+    in_place: bool,
+    /// The program that replaces ssh, with its options
+    #[arg(long, value_name = "COMMAND")]
+    ssh: Option<String>,
+    /// The path of pulsar on the other machine
+    #[arg(long, value_name = "PATH")]
+    remote_program: Option<String>,
+    /// Return the options that you omit to their defaults. Otherwise they stay as before
+    #[arg(long)]
+    reset: bool,
+}
+
+fn interval(text: &str) -> Result<Duration, String> {
+    super::token::time(match &*text.trim().to_ascii_lowercase() {
+        "hourly" | "hour" => "1h",
+        "daily" | "day" => "1d",
+        "weekly" | "week" => "7d",
+        _ => text,
+    })
+}
+
+fn rate(text: &str) -> Result<u64, String> {
+    text.strip_suffix("/s").unwrap_or(text).parse().map(|Size(bytes)| bytes)
+}
+
+impl Orders {
+    fn order(self, start: Start) -> Outcome<Order> {
+        let Orders { fs, target, every, at, rate, dir, exclude, in_place, ssh, remote_program: program, reset } = self;
+        let dir = match dir.map(|dir| inner_path(&dir)).transpose()?.map(|dir| String::from_utf8(dir.0.to_vec())) {
+            Some(Err(_)) => bail!("--dir must be UTF-8"),
+            dir => dir.and_then(Result::ok).map(|dir| format!("/{dir}")),
+        };
+        let (target, every_s) = (target.to_string(), every.map(|every| every.as_secs()));
+        let options = ReplicaOptions { at, rate, dir, exclude, in_place, program };
+        // An older daemon knows only the first form.
+        Ok(if options == ReplicaOptions::default() && !reset && start == Start::Plain {
+            Order::Add { fs, target, every_s, ssh }
+        } else {
+            Order::Replicate { fs, wish: Wish { target, every_s, ssh, options, reset, start } }
+        })
+    }
+}
+
+/// The replications of one file system, or of all.
+fn replicas(client: &Client, fs: Option<&str>) -> Outcome<Vec<ReplicaStatus>> {
+    let all = expect_answer!(ask(client, Order::Status)?, Answer::Transfer(TransferReport::Replicas(replicas)) => replicas);
+    Ok(all.into_iter().filter(|replica| fs.is_none_or(|fs| replica.fs == fs)).collect())
+}
+
+fn roles(client: &Client, fs: Option<&str>) -> Outcome<Vec<RoleStatus>> {
+    let all = match ask(client, Order::Roles) {
+        Err(failure) if failure.cause == Some(Cause::UnknownRequest) => Vec::new(),
+        answer => expect_answer!(answer?, Answer::Transfer(TransferReport::Roles(roles)) => roles),
+    };
+    Ok(all.into_iter().filter(|role| fs.is_none_or(|fs| role.fs == fs)).collect())
+}
+
+fn describe_options(ReplicaOptions { at, rate, dir, exclude, in_place, program }: &ReplicaOptions) -> Option<String> {
+    let options = [
+        at.as_ref().map(|at| format!("--at '{at}'")),
+        rate.map(|rate| format!("--rate {}", human(rate).replace(' ', ""))),
+        dir.as_ref().map(|dir| format!("--dir {dir:?}")),
+        in_place.then(|| "--in-place".into()),
+        program.as_ref().map(|program| format!("--remote-program {program:?}")),
+    ];
+    let options = options.into_iter().flatten().chain(exclude.iter().map(|pattern| format!("--exclude {pattern:?}")));
+    options.reduce(|all, option| format!("{all} {option}"))
 }
 
 fn line(replica: &ReplicaStatus) -> String {
-    let ReplicaStatus { fs, target, node, .. } = replica;
+    let ReplicaStatus { fs, target, node, health, .. } = replica;
     let date = |time: u64| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.min(TIME_MAX)));
-    let how = if replica.has_gaps { "incomplete" } else { "current" };
-    let state = replica.as_of.map_or_else(|| "no copy yet".into(), |time| format!("{how} as of {}", date(time)));
+    let how = match health.state {
+        ReplicaState::Whole if !replica.has_gaps => "current ",
+        _ if replica.has_gaps || health.lacking().is_some() => "incomplete ",
+        _ => "",
+    };
+    let age = replica.as_of.map_or_else(|| "no copy yet".into(), |time| format!("{how}as of {}", date(time)));
     let next = match replica.next_in_s {
         0 => "a run is due".into(),
         seconds => format!("next in {}", duration(seconds)),
     };
     let last =
         replica.last_bytes.zip(replica.last_s).map(|(bytes, seconds)| format!("; last run {} in {seconds} s", human(bytes)));
-    let failure = replica.failure.as_ref().map(|why| format!("\n  FAILED: {why}"));
-    format!("{fs} -> {target}: {state}, {next}{}; node {node}{}", last.unwrap_or_default(), failure.unwrap_or_default())
+    let first = format!("{fs} -> {target}: {}, {age}, {next}{}; node {node}", health.state.name(), last.unwrap_or_default());
+    let failure = replica.failure.as_ref().filter(|_| replica.failure != health.lacking()).map(|why| format!("FAILED: {why}"));
+    let details = [describe_options(&replica.options), health.lacking(), failure];
+    details.into_iter().flatten().fold(first, |all, detail| format!("{all}\n  {detail}"))
 }
 
-fn status(client: &Client, as_json: bool) -> Outcome<u8> {
-    let replicas = replicas(client)?;
+fn status(client: &Client, fs: Option<&str>, as_json: bool) -> Outcome<u8> {
+    let (replicas, roles) = (replicas(client, fs)?, roles(client, fs)?);
+    if let Some(fs) = fs.filter(|_| replicas.is_empty() && roles.is_empty()) {
+        bail!("{fs} has no replication, and is no replica; 'pulsar replicate status' lists them");
+    }
     if as_json {
-        json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "replicas": replicas }))?;
-    } else if replicas.is_empty() {
+        json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "replicas": replicas, "roles": roles }))?;
+    } else if replicas.is_empty() && roles.is_empty() {
         say!("no file system has a copy at another site; 'pulsar replicate add' orders one");
     } else {
+        roles.iter().for_each(|RoleStatus { fs, role, received_s, .. }| say!("{fs} is {}", describe_role(*role, *received_s)));
         replicas.iter().for_each(|replica| say!("{}", line(replica)));
     }
-    Ok(replicas.iter().any(|replica| replica.failure.is_some()).into())
+    Ok(replicas.iter().any(|replica| !replica.health.state.is_well() || replica.failure.is_some()).into())
 }
 
 /// A target that fails does not keep the others from their runs.
-fn run_all(client: &Client, fs: &str) -> Outcome<u8> {
-    let (own, mut code) = (Vec::from_iter(replicas(client)?.into_iter().filter(|replica| replica.fs == fs)), 0);
+fn run_all(client: &Client, fs: Option<&str>) -> Outcome<u8> {
+    let (own, mut code) = (replicas(client, fs)?, 0);
     if own.is_empty() {
-        bail!("{fs} has no replication; 'pulsar replicate status' lists them");
+        bail!("{} has no replication; 'pulsar replicate status' lists them", fs.unwrap_or("the cluster"));
     }
     for ReplicaStatus { fs, target, .. } in own {
         match ask_text(client, Order::Run { fs, target, force: false }) {
@@ -104,12 +218,18 @@ fn run_all(client: &Client, fs: &str) -> Outcome<u8> {
 pub(super) fn run(place: &Place, command: ReplicateCommand) -> Outcome<u8> {
     let client = place.client()?;
     let order = match command {
-        ReplicateCommand::Status(Format { json }) => return status(&client, json),
-        ReplicateCommand::Run { fs, target: None, .. } => return run_all(&client, &fs),
-        ReplicateCommand::Run { fs, target: Some(target), force } => Order::Run { fs, target: target.to_string(), force },
-        ReplicateCommand::Add { fs, target, every, ssh } => {
-            Order::Add { fs, target: target.to_string(), every_s: every.map(|every| every.as_secs()), ssh }
+        ReplicateCommand::Status { fs, format } => return status(&client, fs.as_deref(), format.json),
+        ReplicateCommand::Run { fs: Some(fs), target: Some(target), force } => {
+            Order::Run { fs, target: target.to_string(), force }
         }
+        ReplicateCommand::Run { fs, .. } => return run_all(&client, fs.as_deref()),
+        ReplicateCommand::Add { orders, adopt } => orders.order(if adopt { Start::Adopt } else { Start::Plain })?,
+        ReplicateCommand::Reverse(orders) => orders.order(Start::Reverse)?,
+        ReplicateCommand::Promote { fs } => {
+            say!("{}", role::promote(place, &fs)?);
+            return Ok(0);
+        }
+        ReplicateCommand::Demote { fs } => Order::Demote { fs },
         ReplicateCommand::Remove { fs, target } => Order::Remove { fs, target: target.to_string() },
     };
     say!("{}", ask_text(&client, order)?);

@@ -66,13 +66,13 @@ pub(super) struct RestoreArgs {
 
 /// A part of a file system of this machine's daemon.
 pub(super) struct Site {
-    client: Client,
-    fs: String,
+    pub(super) client: Client,
+    pub(super) fs: String,
     scope: Scope,
 }
 
 /// The mounts of a daemon that this process sees.
-fn mounts_of(client: &Client) -> Outcome<Vec<Mounted>> {
+pub(super) fn mounts_of(client: &Client) -> Outcome<Vec<Mounted>> {
     let status = expect_answer!(client.call(Request::Status, CHANGE)?, Answer::Status(status) => status);
     status.mounts.iter().filter_map(|mount| mounted_at(Path::new(&mount.dir)).transpose()).collect()
 }
@@ -96,6 +96,11 @@ impl Site {
             bail!("another daemon serves {mount}; name its settings with --config or PULSAR_CONFIG");
         };
         Ok(Some(Site { client, fs, scope: Scope { dir: inner_path(inside)?, only: None } }))
+    }
+
+    /// Whether it is the whole file system.
+    pub(super) fn is_root(&self) -> bool {
+        self.scope == Scope::default()
     }
 
     /// Makes the changes through a mount durable. Many kernels do not pass `syncfs` on.
@@ -198,6 +203,13 @@ pub(super) fn restore(place: &Place, RestoreArgs { fs, snapshot, path, dry_run, 
     let flags = std::fs::File::open(&dir).ok().and_then(|dir| rustix::fs::ioctl_getflags(dir).ok());
     if flags.is_some_and(|flags| flags.intersects(IFlags::IMMUTABLE | IFlags::APPEND)) {
         bail!("{0} is immutable or append-only; run 'chattr -i -a {0}' first", dir.display());
+    }
+    if super::role::is_replica(&site.client, &site.fs)? {
+        if !site.is_root() {
+            bail!("{} is a replica, so only a restore of all files can change it; copy the files out of .snapshots", site.fs);
+        }
+        super::role::promote_as_it_is(&site.client, &site.fs)?.into_iter().for_each(|text| eprintln!("{text}"));
+        super::role::until_unlocked(&dir)?;
     }
     let sync = |root: &OwnedFd| site.sync(root);
     let mut target = Target::open(&dir, &sync).context(|| format!("cannot restore in {}", dir.display()))?;

@@ -51,7 +51,7 @@ pub(super) fn inner_path(path: &std::path::Path) -> Outcome<Path> {
     })
 }
 
-fn call(client: &Client, order: Order, fd: Option<OwnedFd>) -> Outcome<Answer> {
+pub(super) fn call(client: &Client, order: Order, fd: Option<OwnedFd>) -> Outcome<Answer> {
     Bar::call(client, Request::Transfer(order), fd, SILENCE, |bar, answer| match answer {
         Answer::Progress { text, done, total } if !text.is_empty() => bar.show(&text, done, total.max(1)),
         _ => {}

@@ -1,10 +1,13 @@
 //! Renders the report of `pulsar status` as text.
 
 use cluster::Layer;
+use cluster::config::Schedule;
 use mirror::DiskErrors;
+use node::report::replicas::describe_role;
 use node::report::size::{duration, human};
 use node::report::status::{
-    Answer, CopyState, DiskState, Level, MirrorStatus, NodeStatus, Problem, Resync, ServiceState, Standing, Status, layer_name,
+    Answer, CopyState, DiskState, Level, MirrorStatus, NodeStatus, Problem, ReplicaLag, Resync, ServiceState, SnapshotSummary,
+    Standing, Status, layer_name,
 };
 use std::io::IsTerminal;
 
@@ -113,6 +116,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
         let copies = if f.copies == 1 { "copy" } else { "copies" };
         let spread = f.spread.as_ref().map_or_else(String::new, |key| format!(", spread={key}"));
         lines.push(format!("  {:<12} {} {copies}, {used}{}{spread}{state}", f.name, f.copies, human(f.size_bytes)));
+        lines.extend(snapshots_line(&f.snapshots));
         let mirrors: Vec<_> = status.mirrors.iter().filter(|m| m.fs == f.name).collect();
         let well = |m: &&&MirrorStatus| {
             let nodes: std::collections::BTreeSet<_> = m.copies.iter().map(|c| &c.node).collect();
@@ -146,6 +150,26 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
         lines.extend(fuse::kernel_lacks().iter().map(|lack| format!("  on this kernel, {lack}")));
     }
     lines.join("\n")
+}
+
+/// The snapshots of a file system, its schedule, its role and its copies at other sites. `None` if it has none of these.
+fn snapshots_line(summary: &SnapshotSummary) -> Option<String> {
+    let SnapshotSummary { count, age_s, replicas, schedule, paused_schedule, role, received_s } = summary;
+    let plural = if *count == 1 { "" } else { "s" };
+    let snapshots = age_s.map(|age| format!("{count} snapshot{plural}, the newest {} old", duration(age)));
+    let schedule = schedule.map(|Schedule { hourly, daily, weekly, monthly, .. }| {
+        let periods = [(hourly, "hourly"), (daily, "daily"), (weekly, "weekly"), (monthly, "monthly")];
+        let kept = periods.iter().filter(|(kept, _)| *kept > 0).map(|(kept, period)| format!("{kept} {period}"));
+        format!("keeps {}", Vec::from_iter(kept).join(", "))
+    });
+    let schedule = schedule.or_else(|| paused_schedule.map(|_| "its schedule is paused".into()));
+    let copies = replicas.iter().map(|ReplicaLag { target, lag_s, health }| {
+        let state = colour(if health.state.is_well() { Level::Ok } else { Level::Warning }, health.state.name());
+        let lacks = health.lacking().map(|lacks| format!(" ({lacks})")).unwrap_or_default();
+        format!("copy at {target} {state}{lacks}, {} behind", duration(*lag_s))
+    });
+    let parts = [snapshots, schedule, role.map(|role| describe_role(role, *received_s))].into_iter().flatten().chain(copies);
+    parts.reduce(|all, part| format!("{all}; {part}")).map(|line| format!("    {line}"))
 }
 
 fn copy_text(copy: &node::report::status::CopyStatus) -> String {

@@ -1,14 +1,12 @@
 //! Finds the schedules and the copies at other sites that have fallen behind.
 
 use super::{Facts, Level, Problem};
+use crate::report::replicas::{Health, ReplicaState, lag};
 use crate::report::size::duration;
 use crate::snapshots::schedule;
 use cluster::FsId;
-use cluster::config::{Config, Replica, SNAPSHOTS_MAX, Schedule};
+use cluster::config::{Config, Role, SNAPSHOTS_MAX, Schedule};
 use serde::{Deserialize, Serialize};
-
-/// A copy lags if it has missed this many runs.
-const INTERVALS_MAX: u64 = 3;
 
 /// The snapshots of a file system, in short.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +23,12 @@ pub struct SnapshotSummary {
     pub paused_schedule: Option<Schedule>,
     /// The copies at other sites.
     pub replicas: Vec<ReplicaLag>,
+    /// The role, if the file system has ever been a replica.
+    #[serde(default)]
+    pub role: Option<Role>,
+    /// The time since a replica has got its last whole state.
+    #[serde(default)]
+    pub received_s: Option<u64>,
 }
 
 /// The age of a copy at another site.
@@ -34,18 +38,28 @@ pub struct ReplicaLag {
     pub target: String,
     /// The age of the snapshot that it has. Before its first run has ended, the age of its orders.
     pub lag_s: u64,
-}
-
-fn lag(replica: &Replica, now: u64) -> u64 {
-    now.saturating_sub(replica.last.map_or(replica.added, |run| run.as_of))
+    /// Its state.
+    #[serde(flatten)]
+    pub health: Health,
 }
 
 pub(super) fn summary(config: &Config, fs: FsId, now: u64) -> SnapshotSummary {
     let snapshots = config.snapshots_of(fs);
-    let (schedule, paused_schedule) = (snapshots.schedule, config.retention_of(fs).paused);
-    let replicas = snapshots.replicas.iter().map(|(target, own)| ReplicaLag { target: target.clone(), lag_s: lag(own, now) });
+    let replicas = snapshots.replicas.iter().map(|(target, own)| ReplicaLag {
+        target: target.clone(),
+        lag_s: lag(own, now),
+        health: Health::of(snapshots, target, own, now),
+    });
     let age_s = snapshots.shown().next_back().map(|newest| now.saturating_sub(newest.title.taken));
-    SnapshotSummary { count: snapshots.shown().count() as u64, age_s, schedule, paused_schedule, replicas: replicas.collect() }
+    SnapshotSummary {
+        count: snapshots.shown().count() as u64,
+        age_s,
+        replicas: replicas.collect(),
+        schedule: snapshots.schedule,
+        paused_schedule: config.retention_of(fs).paused,
+        role: snapshots.sites.role,
+        received_s: snapshots.last_whole().map(|whole| now.saturating_sub(whole.title.taken)),
+    }
 }
 
 pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem>) {
@@ -54,7 +68,7 @@ pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem
         let (name, snapshots) = (&info.name, config.snapshots_of(*id));
         let delete = format!("delete snapshots ('pulsar snapshot list {name}' shows what each frees)");
         let behind = match schedule::lateness(snapshots, facts.now_s) {
-            _ if snapshots.schedule.is_none() => None,
+            _ if snapshots.schedule.is_none() || snapshots.sites.is_read_only() => None,
             _ if facts.space.get(name).is_some_and(super::SpaceUse::is_short) => {
                 Some(("less than 5 % of its space is free".into(), format!("{delete}, or add space")))
             }
@@ -67,16 +81,25 @@ pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem
             add("snapshots_paused", format!("file system {name} gets no scheduled snapshots: {why}"), action);
         }
         for (target, replica) in &snapshots.replicas {
-            let lag = lag(replica, facts.now_s);
-            if lag > replica.every.saturating_mul(INTERVALS_MAX) {
-                let state = if replica.last.is_some() { "is behind by" } else { "has not been complete for" };
-                let why = Option::from(replica.failure.clone()).map_or_else(String::new, |why: String| format!(": {why}"));
-                let action = "'pulsar replicate status' shows the last run; check the other site, and the way to it".into();
-                add("replica_lags", format!("the copy of {name} at {target} {state} {}{why}", duration(lag)), action);
-            } else if replica.failure.has_gaps {
-                let action = "'pulsar events' names the first one; replicate into a new directory that can take it".into();
-                add("replica_lags", format!("the copy of {name} at {target} lacks files that the target has refused"), action);
-            }
+            let (health, lag) = (Health::of(snapshots, target, replica, facts.now_s), duration(lag(replica, facts.now_s)));
+            let age = if replica.last.is_some() { "is behind by" } else { "has not been complete for" };
+            let (what, action) = match health.state {
+                ReplicaState::New | ReplicaState::Whole => continue,
+                ReplicaState::Degraded => (
+                    format!("is degraded: {}", health.lacking().unwrap_or_default()),
+                    format!(
+                        "'pulsar replicate verify {name}' names the files; let the target take them, or leave them out with --exclude"
+                    ),
+                ),
+                ReplicaState::Late => {
+                    (format!("is late, and {age} {lag}"), "check the way to the other site, or choose a longer interval".into())
+                }
+                ReplicaState::Failing => (
+                    format!("is failing, and {age} {lag}: {}", replica.failure.stopped_by.as_deref().unwrap_or_default()),
+                    format!("check the other site, and the way to it; 'pulsar replicate run {name}' tries again"),
+                ),
+            };
+            add("replica_lags", format!("the copy of {name} at {target} {what}"), action);
         }
     }
 }
@@ -101,6 +124,20 @@ mod tests {
         };
         assert!(codes(1180, 950).is_empty());
         assert_eq!(codes(1181, 951), ["snapshots_paused", "replica_lags"]);
+    }
+
+    #[test]
+    fn the_first_failure_warns() {
+        let mut config = three();
+        let failure = ReplicaFailure { has_gaps: false, stopped_by: Some("no route".into()) };
+        let id = *config.filesystems.keys().next().unwrap();
+        let replica = Replica { every: 86_400, added: 1000, failure, ..Replica::default() };
+        config.snapshots.entry(id).or_default().replicas.insert("b2".into(), replica);
+        let problems = assess(&view(config), &Facts { now_s: 1000, ..facts() }).problems;
+        assert!(
+            matches!(&problems[..], [only] if only.what.contains("failing") && only.what.contains("no route")),
+            "{problems:?}"
+        );
     }
 
     #[test]

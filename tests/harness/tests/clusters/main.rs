@@ -37,6 +37,7 @@ mod posix;
 mod programs;
 mod quotas;
 mod reach;
+mod replicas;
 mod requests;
 mod restarts;
 mod restored;

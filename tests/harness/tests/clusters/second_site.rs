@@ -33,13 +33,15 @@ pulsar snapshot diff dev a | grep -x 'R /d -> /e'
 pulsar replicate add dev "$there" | grep 'every 60 min'
 pulsar replicate run dev; same n2 copy
 
-echo unsent >n2/unsent; echo new >copy/e/new
-refused '+ /e/new' pulsar replicate run dev
+echo unsent >n2/unsent; pulsar replicate promote copy; echo new >copy/e/new
+refused 'promoted' pulsar replicate run dev
 pulsar replicate remove dev "$there"
 pulsar replicate add copy "$back" --every 1h --ssh "$PWD/ssh"
 pulsar replicate run copy "$back" --force; same n2 copy
 grep unsent n2/.snapshots/before-restore-*/unsent
 pulsar replicate remove copy "$back"
+echo foreign >n2/e/foreign; pulsar snapshot create copy b
+pulsar send copy@b --from "$(ls copy/.snapshots | grep replica | tail -n1)" | refused '+ /e/foreign' pulsar receive n1
 
 pulsar snapshot restore dev a; same n2 plain
 pulsar replicate add dev "$there" --every 1h --ssh "$PWD/ssh"
@@ -58,7 +60,7 @@ has_gaps() {
     if pulsar replicate status >said; then exit 1; fi; grep 'lacks files' said; grep 'incomplete as of' said
     (pulsar status || true) | grep 'lacks files'; pulsar receive small --state 2>&1 | grep 'lacks files'
 }
-has_gaps; pulsar replicate add dev "ssh://c$PWD/small" --ssh false; has_gaps
+has_gaps; echo 'exit 1' >narrow; pulsar replicate add dev "ssh://c$PWD/small"; has_gaps
 refused 'cannot copy' pulsar replicate run dev "ssh://c$PWD/small"; has_gaps
 pulsar replicate remove dev "ssh://c$PWD/small"
 

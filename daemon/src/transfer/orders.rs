@@ -1,0 +1,323 @@
+//! Adds, changes, reverses and removes replications.
+//!
+//! Invariants:
+//! - A run starts a program as root. So a node runs only the orders that were given on it, unless it allows services of root.
+//! - The configuration gets a new order only after its target has answered, and can hold the copy.
+//!
+//! Excludes: the judgement of a target's report (`trial`), and the runs (`replicas`).
+
+use super::link::Link;
+use super::run::Urge;
+use super::trial::Pair;
+use super::{Address, Meter, Opened, now};
+use crate::commands::Commands;
+use crate::settings::Settings;
+use cluster::config::{Level, Origin, Replica, ReplicaOptions, Role, SiteCommand, SnapshotCommand};
+use fs::transfer::Exclusions;
+use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
+use node::report::events::Kind;
+use node::report::size::duration;
+use node::report::status::node_name;
+use node::report::transfer::TargetReport;
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The directory within the state directory that has an empty file for each order that was given on this node.
+const CONSENTS: &str = "replications";
+/// The interval between two runs, unless the order names one.
+const EVERY_S: u64 = 15 * 60;
+pub(super) const DAY_S: u64 = 24 * 3600;
+/// The size limit of each text among the options. The configuration holds them.
+const TEXT_BYTES_MAX: usize = 1024;
+/// The lowest limit on the rate. A slower stream would look like a stalled one.
+const RATE_MIN: u64 = 16 << 10;
+/// How long another node may take to try a target. ssh gives up sooner.
+const TRIAL_TIME_MAX: Duration = Duration::from_secs(40);
+
+/// The arguments of `pulsar replicate add`. An omitted option stays as it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Wish {
+    /// An [`Address`].
+    pub target: String,
+    /// The interval between two runs.
+    pub every_s: Option<u64>,
+    /// The command that replaces `ssh`.
+    pub ssh: Option<String>,
+    /// The other options.
+    pub options: ReplicaOptions,
+    /// Whether the omitted options return to their defaults.
+    pub reset: bool,
+    /// The state of the target.
+    pub start: Start,
+}
+
+/// How a replication begins.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Start {
+    /// The target is empty, or has a snapshot of the source.
+    #[default]
+    Plain,
+    /// Others have filled the target.
+    Adopt,
+    /// The target has been the source.
+    Reverse,
+}
+
+/// All that decides which programs a run starts. A node's consent covers exactly this.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Route {
+    uuid: [u8; 16],
+    target: String,
+    ssh: Option<String>,
+    program: Option<String>,
+}
+
+impl Route {
+    fn consent(&self, settings: &Settings) -> PathBuf {
+        let Route { uuid, target, ssh, program } = self;
+        let order = match program {
+            None => serde_json::json!([uuid, target, ssh]),
+            Some(program) => serde_json::json!([uuid, target, ssh, program]),
+        };
+        settings.state_dir.join(CONSENTS).join(blake3::hash(order.to_string().as_bytes()).to_hex().as_str())
+    }
+
+    fn record_consent(&self, settings: &Settings) -> Outcome<()> {
+        let file = self.consent(settings);
+        let record = || {
+            let dir = file.parent().unwrap_or(&file);
+            std::fs::create_dir_all(dir).and_then(|()| std::fs::File::create(&file)?.sync_all())?;
+            dir.ancestors().take(2).try_for_each(|dir| std::fs::File::open(dir)?.sync_all())
+        };
+        tokio::task::block_in_place(record).context(|| format!("cannot write {}", file.display()))
+    }
+
+    pub(super) fn has_consent(&self, settings: &Settings) -> bool {
+        self.consent(settings).exists() || settings.allow.iter().any(|user| user == "root")
+    }
+}
+
+fn usage(text: impl Into<String>) -> Failure {
+    Failure::new(text).code(EXIT_USAGE)
+}
+
+impl Wish {
+    /// The orders and the options that result from this wish.
+    fn applied_to(&self, old: Option<(Replica, ReplicaOptions)>, is_remote: bool) -> Outcome<(Replica, ReplicaOptions)> {
+        let (new, old) = (self.options.clone(), old.filter(|_| !self.reset));
+        let every =
+            self.every_s.or(old.as_ref().filter(|(_, old)| old.at.is_some() || new.at.is_none()).map(|(old, _)| old.every));
+        let (old, kept) = old.unwrap_or_default();
+        let exclude = if new.exclude.is_empty() { kept.exclude } else { new.exclude };
+        let options = ReplicaOptions {
+            at: new.at.or(kept.at),
+            rate: new.rate.or(kept.rate),
+            dir: new.dir.or(kept.dir).filter(|dir| dir != "/"),
+            exclude: Exclusions::new(&exclude).map_err(usage)?.patterns().into(),
+            in_place: new.in_place || kept.in_place,
+            program: new.program.or(kept.program),
+        };
+        let (every, ssh) = (every.unwrap_or(if options.at.is_some() { DAY_S } else { EVERY_S }), self.ssh.clone().or(old.ssh));
+        if every == 0 {
+            return Err(usage("the interval must be at least one second"));
+        }
+        if options.rate.is_some_and(|rate| rate < RATE_MIN) {
+            return Err(usage("--rate must be at least 16K; add a unit, as in 10M"));
+        }
+        if !is_remote && (ssh.is_some() || options.program.is_some()) {
+            return Err(usage("--ssh and --remote-program need a target on another machine"));
+        }
+        if [&ssh, &options.program, &options.dir].into_iter().flatten().any(|text| text.len() > TEXT_BYTES_MAX) {
+            return Err(usage(format!("--ssh, --remote-program and --dir have at most {TEXT_BYTES_MAX} bytes")));
+        }
+        Ok((Replica { every, ssh, ..Replica::default() }, options))
+    }
+}
+
+impl Opened {
+    pub(super) fn replica(&self, target: &str) -> Outcome<(Replica, ReplicaOptions)> {
+        let missing = || format!("{} has no replication to {target}; 'pulsar replicate status' lists them", self.name);
+        let mut all = self.snapshots();
+        let replica = all.replicas.remove(target).ok_or_else(|| Failure::new(missing()))?;
+        Ok((replica, all.sites.options.remove(target).unwrap_or_default()))
+    }
+
+    pub(super) fn route(&self, target: &str, (replica, options): &(Replica, ReplicaOptions)) -> Route {
+        Route { uuid: self.uuid(), target: target.into(), ssh: replica.ssh.clone(), program: options.program.clone() }
+    }
+
+    /// Judges the report of a target.
+    pub(super) fn judge<T>(&self, target: &TargetReport, judge: impl FnOnce(&Pair<'_>) -> Result<T, String>) -> Outcome<T> {
+        judge(&Pair { uuid: self.uuid(), own: &self.snapshots(), target }).map_err(Failure::new)
+    }
+}
+
+impl Commands {
+    pub(super) fn link(&self, route: &Route) -> Outcome<Link> {
+        let Route { target, ssh, program, .. } = route.clone();
+        Ok(Link { address: target.parse().map_err(usage)?, ssh, program, config: self.config.clone() })
+    }
+
+    /// Makes sure that a target can take the copy. Returns whether this replica must be promoted for that.
+    async fn try_target(fs: &Opened, link: &Link, start: Start, meter: &Meter) -> Outcome<bool> {
+        meter.set("asking the target", 0, 0);
+        let report = link.state().await?;
+        fs.judge(&report, |pair| pair.check_place(start != Start::Plain))?;
+        if start != Start::Reverse {
+            return fs.judge(&report, |pair| pair.check_role().and_then(|()| pair.turns_by_itself()));
+        }
+        let is_replica = fs.judge(&report, |pair| pair.check_reversal().map(|()| pair.role() == Some(Role::Replica)))?;
+        meter.set("making the target a replica", 0, 0);
+        let report = if is_replica { report } else { link.demote().await? };
+        fs.judge(&report, |pair| pair.check_hand_over().map(|()| pair.own.sites.is_read_only()))
+    }
+
+    /// Lets each other node that may take a replication over try its target. Returns a line for each result.
+    async fn try_from_others(&self, route: &Route) -> Vec<String> {
+        let (config, local) = (self.node.config(), self.node.cluster().local());
+        let others = Vec::from_iter(config.up().into_iter().filter(|node| *node != local));
+        if others.is_empty() || config.level < Level::HOLDS {
+            return Vec::new();
+        }
+        let mut replies = self.node.ask_for_target(&others, serde_json::json!(route), TRIAL_TIME_MAX).await;
+        let lines = others.iter().filter_map(|node| {
+            let name = node_name(&config, *node);
+            let reply = replies
+                .remove(node)
+                .and_then(|reply| serde_json::from_value::<Option<Result<(), String>>>(reply["tried"].clone()).ok());
+            Some(match reply.unwrap_or_else(|| Some(Err("it has not answered".into())))? {
+                Ok(()) => format!("{name} can take over"),
+                Err(why) => {
+                    let text = format!("{name} cannot take over the replication to {}: {why}", route.target);
+                    self.node.events().add(Kind::Task, true, text.clone());
+                    format!("warning: {text}")
+                }
+            })
+        });
+        let lines = Vec::from_iter(lines);
+        if lines.is_empty() { vec!["no other node may take over; repeat this command there to allow it".into()] } else { lines }
+    }
+
+    /// Tries a target for another node. `None` if this node may not take over.
+    async fn try_for_other(&self, route: serde_json::Value) -> Option<Result<(), String>> {
+        let (route, settings) = (serde_json::from_value::<Route>(route).ok()?, Settings::load(&self.config).ok()?);
+        let link = self.link(&route).ok().filter(|link| link.address.is_remote() && route.has_consent(&settings))?;
+        Some(link.state().await.map(drop).map_err(|failure| failure.message))
+    }
+
+    pub(super) fn answer_for_targets(self: &Arc<Self>) {
+        let this = Arc::downgrade(self);
+        self.node.answer_for_targets(Arc::new(move |route| {
+            let this = this.upgrade();
+            Box::pin(async move { Some(serde_json::json!({ "tried": this?.try_for_other(route).await })) })
+        }));
+    }
+
+    pub(super) async fn add_replica(&self, fs: &Opened, wish: &Wish, meter: &Meter) -> Outcome<String> {
+        let (address, settings) = (wish.target.parse::<Address>().map_err(usage)?, Settings::load(&self.config)?);
+        let (target, name, node) = (address.to_string(), &fs.name, self.node.cluster().local());
+        let old = fs.replica(&target).ok();
+        let orders = wish.applied_to(old.clone(), address.is_remote())?;
+        let route = fs.route(&target, &orders);
+        let is_known = old.is_some_and(|old| fs.route(&target, &old).consent(&settings).exists());
+        for (option, given, used) in [("ssh", &wish.ssh, &route.ssh), ("remote-program", &wish.options.program, &route.program)] {
+            // This node would run the command of another node's administrator as root.
+            if let Some(used) = used.as_ref().filter(|_| given.is_none() && !is_known) {
+                return Err(usage(format!("the replication has --{option} {used:?}; repeat that option on this node")));
+            }
+        }
+        let (replica, options) = (Replica { node, added: now(&self.node), ..orders.0 }, orders.1);
+        if let Some(dir) = &options.dir {
+            let found = fs.fs.lookup_path(dir.trim_matches('/').as_bytes()).await;
+            if !found.is_ok_and(|found| found.kind == fs::FileKind::Directory) {
+                bail!("{name} has no directory {dir}; --dir takes a path from its root");
+            }
+        }
+        let is_plain = options == ReplicaOptions::default() && wish.start != Start::Reverse;
+        let (link, mut notes) = (self.link(&route)?, Vec::new());
+        if !is_plain {
+            self.node.require(Level::HOLDS).await?;
+        }
+        match Box::pin(Self::try_target(fs, &link, wish.start, meter)).await {
+            Ok(false) => {}
+            Ok(true) => notes.push(link.promote(name).await?),
+            // An administrator must be able to change the interval while the link is down.
+            Err(why) if is_known && wish.start == Start::Plain && route.consent(&settings).exists() => {
+                notes.push(format!("warning: the target does not work now: {why}"));
+            }
+            Err(why) => bail!("cannot copy {name} to {target}: {why}"),
+        }
+        self.node.require(Level::SNAPSHOTS).await?;
+        // The timetable must not begin the first run, if that is a special one.
+        let turn = if wish.start == Start::Plain { None } else { Some(fs.wait_for_turn(&target, meter).await?) };
+        route.record_consent(&settings)?;
+        let every = duration(replica.every);
+        if self.node.config().level >= Level::HOLDS {
+            self.node.change_sites(fs.id, SiteCommand::Replicate(target.clone(), replica, options)).await?;
+        } else {
+            fs.change(SnapshotCommand::Replicate(target.clone(), Some(replica))).await?;
+        }
+        if turn.is_some() {
+            let urge = if wish.start == Start::Adopt { Urge::Repair } else { Urge::Force };
+            notes.push(Box::pin(self.replicate(fs, &target, urge, meter)).await?);
+        }
+        if address.is_remote() {
+            meter.set("asking the other nodes", 0, 0);
+            notes.extend(self.try_from_others(&route).await);
+        }
+        let node = node_name(&self.node.config(), node);
+        let done = format!("{node} copies {name} to {target} every {every}; 'pulsar replicate status' shows the runs");
+        Ok(Vec::from_iter([done].into_iter().chain(notes)).join("\n"))
+    }
+
+    pub(super) async fn remove_replica(&self, fs: &Opened, target: &str) -> Outcome<String> {
+        let file = fs.route(target, &fs.replica(target)?).consent(&Settings::load(&self.config)?);
+        fs.change(SnapshotCommand::Replicate(target.into(), None)).await?;
+        // Another node may have got the order.
+        let _ = std::fs::remove_file(file);
+        let (all, origin, name) = (fs.snapshots(), Origin::Replication(target.into()), &fs.name);
+        let left = all.shown().filter(|snapshot| snapshot.title.origin == origin).map(|snapshot| snapshot.title.name.as_str());
+        let advice = match Vec::from_iter(left).join(" ") {
+            left if left.is_empty() => left,
+            left => format!(
+                "\na new replication and the way back need its snapshots; to free them: pulsar snapshot delete {name} {left}"
+            ),
+        };
+        Ok(format!("{name} is no longer copied to {target}, which keeps its files{advice}"))
+    }
+
+    /// Makes a file system a replica, and sends its last changes to its copies.
+    pub(super) async fn demote(&self, fs: &Opened, meter: &Meter) -> Outcome<String> {
+        fs.demote(fs.snapshots().sites.changes).await?;
+        let mut lines =
+            vec![format!("{0} is a replica: programs can only read it, until 'pulsar replicate promote {0}'", fs.name)];
+        for target in fs.snapshots().replicas.keys() {
+            let last_run = Box::pin(self.replicate_now(fs, target, Urge::Command, meter)).await;
+            lines.push(last_run.unwrap_or_else(|why| format!("its last changes stay here: {why}")));
+        }
+        Ok(lines.join("\n"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cluster::config::TimeOfDay;
+
+    #[test]
+    fn an_omitted_option_stays() {
+        let options = ReplicaOptions { rate: Some(1 << 20), exclude: vec!["*.tmp".into()], ..ReplicaOptions::default() };
+        let first =
+            Wish { ssh: Some("ssh -C".into()), options: options.clone(), ..Wish::default() }.applied_to(None, true).unwrap();
+        assert_eq!(first.0.every, EVERY_S);
+        let at_night =
+            Wish { options: ReplicaOptions { at: Some(TimeOfDay::default()), ..ReplicaOptions::default() }, ..Wish::default() };
+        let second = at_night.applied_to(Some(first.clone()), true).unwrap();
+        assert_eq!(second, (Replica { every: DAY_S, ..first.0 }, ReplicaOptions { at: Some(TimeOfDay::default()), ..options }));
+        let reset = Wish { reset: true, ..Wish::default() };
+        assert_eq!(reset.applied_to(Some(second), true), Wish::default().applied_to(None, true));
+    }
+}

@@ -1,0 +1,215 @@
+//! Admits the receiver of a replica, and changes the role of a file system.
+//!
+//! Invariants:
+//! - A promoted file system takes only a stream that builds on its own later data. `--force` does not change that.
+//! - A restricted login changes no role, except that its first stream makes an empty file system a replica.
+//!
+//! Excludes: the check of each commit (`fs`), and the return to the last whole state (`pulsar replicate promote`).
+
+use super::{Meter, Opened, now, socket};
+use cluster::config::{Level, Role, RoleChanges, SiteCommand, Snapshots};
+use fs::transfer::Scope;
+use node::Node;
+use node::failure::{Context, Failure, Outcome, bail};
+use node::report::answer::Answer;
+use node::report::replicas::{RoleStatus, SiteReport};
+use node::report::transfer::TransferReport;
+use serde::{Deserialize, Serialize};
+use std::os::fd::OwnedFd;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+/// The answer of a promoted file system to its old source.
+pub(super) const PROMOTED: &str =
+    "it was promoted, so it refuses its old source; 'pulsar replicate reverse' there turns the direction";
+
+/// A request about the role of a file system.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RoleOrder {
+    /// Describe it for another site.
+    Describe,
+    /// Let the maker of the socket that comes with this request write into the root. The daemon closes its end when that is over.
+    Admit(Applicant),
+    /// Refuse the source of a replica, and admit the maker of the socket instead. A copy without a role becomes a replica first.
+    BeginPromotion,
+    /// Make a replica writable as it is. The answer is empty if it is none.
+    Promote,
+}
+
+/// A receiver that wants to write into the root of a file system.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Applicant {
+    /// The identity of the snapshot on which its stream builds.
+    pub base: Option<[u8; 16]>,
+    /// The identity of the stream's snapshot, if a replication begins with it in an empty file system.
+    pub first: Option<[u8; 16]>,
+    /// Whether it may undo foreign changes.
+    pub force: bool,
+    /// Whether its login may only receive.
+    pub is_restricted: bool,
+}
+
+/// The terms on which a receiver may write.
+#[derive(Debug, PartialEq, Eq)]
+enum Terms {
+    /// The role stays.
+    AsItIs,
+    /// The file system becomes a replica, if all nodes know roles.
+    NewReplica,
+    /// It becomes a replica again, if it still equals the snapshot with this name.
+    WayBack(String),
+}
+
+fn judge(all: &Snapshots, applicant: &Applicant) -> Result<Terms, &'static str> {
+    let is_source = !all.replicas.is_empty() && !all.shown().any(|own| own.has_arrived_whole());
+    match all.sites.role {
+        Some(Role::Replica) => Ok(Terms::AsItIs),
+        Some(Role::Promoting) => Err(PROMOTED),
+        Some(Role::Promoted) => {
+            let base = all.ways_back().find(|own| Some(own.title.uuid) == applicant.base && !applicant.is_restricted);
+            base.map(|base| Terms::WayBack(base.title.name.clone())).ok_or(PROMOTED)
+        }
+        None if applicant.is_restricted && is_source => Err("it is a source itself; run 'pulsar replicate demote' there first"),
+        // A replication into its own source must not make that read-only.
+        None if applicant.first.is_some_and(|first| all.shown().all(|own| own.title.uuid != first)) => Ok(Terms::NewReplica),
+        None => Ok(Terms::AsItIs),
+    }
+}
+
+pub(super) fn roles(node: &Node) -> Vec<RoleStatus> {
+    let config = node.config();
+    let roles = config.filesystems.iter().filter_map(|(id, info)| {
+        let all = config.snapshots_of(*id);
+        let whole = all.last_whole().map(|whole| &whole.title);
+        Some(RoleStatus {
+            fs: info.name.clone(),
+            role: all.sites.role?,
+            snapshot: whole.map(|whole| whole.name.clone()),
+            received_s: whole.map(|whole| now(node).saturating_sub(whole.taken)),
+        })
+    });
+    roles.collect()
+}
+
+impl Opened {
+    pub(super) fn uuid(&self) -> [u8; 16] {
+        self.node.config().filesystems.get(&self.id).map(|info| info.uuid).unwrap_or_default()
+    }
+
+    /// Makes the file system a replica, unless its role has changed since.
+    pub(super) async fn demote(&self, seen: RoleChanges) -> Outcome<()> {
+        if self.name == services::FS_NAME {
+            bail!("{} holds the state of the services, so it cannot be a replica", self.name);
+        }
+        self.node.require(Level::HOLDS).await?;
+        self.node.change_sites(self.id, SiteCommand::Demote(seen)).await
+    }
+
+    pub(super) async fn follow_role_order(&self, order: &RoleOrder, fd: Option<OwnedFd>, meter: &Meter) -> Outcome<Answer> {
+        let (all, name) = (self.snapshots(), &self.name);
+        let is_admitted = match order {
+            RoleOrder::Describe => return Ok(Answer::Transfer(TransferReport::Site(SiteReport::of(&self.uuid(), &all)))),
+            RoleOrder::Promote => {
+                let text = format!("{name} is writable now, and refuses its old source");
+                return Ok(Answer::done(if self.node.promote(self.id).await? { text } else { String::new() }));
+            }
+            RoleOrder::Admit(applicant) => {
+                match judge(&all, applicant).map_err(Failure::new)? {
+                    Terms::AsItIs if all.sites.role.is_none() => return Ok(Answer::done("")),
+                    Terms::AsItIs => {}
+                    Terms::NewReplica if self.node.require(Level::HOLDS).await.is_err() => return Ok(Answer::done("")),
+                    Terms::WayBack(base) if !applicant.force && self.has_changed_since(&base, meter).await? => {
+                        bail!(
+                            "it has changes since {base}; replicate them the other way, or run 'pulsar replicate demote {name}' there"
+                        );
+                    }
+                    Terms::NewReplica | Terms::WayBack(_) => self.demote(all.sites.changes).await?,
+                }
+                Role::Replica
+            }
+            RoleOrder::BeginPromotion => {
+                if all.sites.role.is_none() && all.shown().any(|own| own.has_arrived_whole()) {
+                    self.demote(all.sites.changes).await?;
+                } else if !all.sites.is_read_only() {
+                    bail!("{name} is no replica; 'pulsar replicate status' shows the roles");
+                }
+                self.node.change_sites(self.id, SiteCommand::Refuse).await?;
+                Role::Promoting
+            }
+        };
+        self.admit(socket(fd)?, is_admitted).map(|()| Answer::done("admitted"))
+    }
+
+    async fn has_changed_since(&self, snapshot: &str, meter: &Meter) -> Outcome<bool> {
+        Ok(!self.diff(&(Some(snapshot.into()), None), &Scope::default(), meter).await?.is_empty())
+    }
+
+    /// Lets the maker of a socket write while the file system keeps a role.
+    fn admit(&self, mut socket: tokio::net::UnixStream, role: Role) -> Outcome<()> {
+        let sites = self.snapshots().sites;
+        if sites.role != Some(role) {
+            bail!("{PROMOTED}");
+        }
+        let peer = socket.peer_cred().context(|| "cannot identify the receiver".into())?;
+        let process = peer.pid().and_then(|process| u32::try_from(process).ok()).filter(|process| *process != 0);
+        let process =
+            process.ok_or_else(|| Failure::new("the receiver of a replica must run in the daemon's process namespace"))?;
+        let (admission, id, mut views) = (self.fs.receivers().admit(process, sites.changes), self.id, self.node.cluster().view());
+        self.node.spawn(async move {
+            let (mut input, mut output) = socket.split();
+            let ousted = async {
+                let _ = views.wait_for(|view| view.config.snapshots_of(id).sites.changes != sites.changes).await;
+                let _ = output.write_all(PROMOTED.as_bytes()).await;
+                let _ = output.shutdown().await;
+                std::future::pending::<()>().await;
+            };
+            tokio::select! {
+                biased;
+                _ = input.read_u8() => {}
+                () = ousted => {}
+            }
+            drop(admission);
+        });
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cluster::config::{Cut, Origin, Replica, Title};
+
+    fn with(role: Option<Role>, origins: &[Origin]) -> Snapshots {
+        let mut all = Snapshots::default();
+        for (number, origin) in (1..).zip(origins) {
+            all.add(0, Title { name: number.to_string(), uuid: [number; 16], taken: 0, origin: origin.clone() });
+        }
+        (all.sites.role, all.sites.since) = (role, Cut(1));
+        all
+    }
+
+    #[test]
+    fn no_force_undoes_a_promotion() {
+        let origins = [Origin::Received { dir: "/".into(), is_replica: true }, Origin::Replication("a1".into())];
+        let mut all = with(Some(Role::Promoted), &origins);
+        let from = |base, is_restricted| Applicant { base: Some([base; 16]), first: None, force: true, is_restricted };
+        assert_eq!(judge(&all, &from(1, false)), Err(PROMOTED));
+        assert_eq!(judge(&all, &from(2, false)), Ok(Terms::WayBack("2".into())));
+        assert_eq!(judge(&all, &from(2, true)), Err(PROMOTED));
+        all.replicas.insert("a1".into(), Replica::default());
+        assert_eq!(judge(&all, &from(2, false)), Err(PROMOTED));
+    }
+
+    #[test]
+    fn only_new_copies_become_replicas() {
+        let mut all = with(None, &[Origin::Replication("b2".into())]);
+        let first = |sent| Applicant { first: Some([sent; 16]), ..Applicant::default() };
+        let next = Applicant { base: Some([1; 16]), ..Applicant::default() };
+        assert_eq!(
+            [&first(9), &first(1), &next].map(|one| judge(&all, one)),
+            [Terms::NewReplica, Terms::AsItIs, Terms::AsItIs].map(Ok)
+        );
+        all.replicas.insert("b2".into(), Replica::default());
+        assert!(judge(&all, &Applicant { is_restricted: true, ..next }).is_err());
+    }
+}

@@ -1,0 +1,186 @@
+//! The state of each copy at another site, and the reports about replicas.
+//!
+//! Invariant: all commands, the page and the metrics take the state from [`Health::of`].
+
+use super::size::duration;
+use cluster::config::{Lacks, Replica, Role, Snapshot, Snapshots};
+use cluster::ids::hex;
+use serde::{Deserialize, Serialize};
+
+/// A copy is late if it has missed this many runs.
+const INTERVALS_MAX: u64 = 3;
+
+/// The state of a copy. If several apply, the last one counts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ReplicaState {
+    /// Its first run has not ended.
+    New,
+    /// It equals a recent snapshot.
+    #[default]
+    Whole,
+    /// The target has refused files, owners or attributes, or its files differ.
+    Degraded,
+    /// It has missed several runs.
+    Late,
+    /// Its last run has failed, or could not start.
+    Failing,
+}
+
+impl ReplicaState {
+    /// All states.
+    pub const ALL: [ReplicaState; 5] = [Self::New, Self::Whole, Self::Degraded, Self::Late, Self::Failing];
+
+    /// Its word in all reports.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::New => "new",
+            Self::Whole => "whole",
+            Self::Degraded => "degraded",
+            Self::Late => "late",
+            Self::Failing => "failing",
+        }
+    }
+
+    /// Whether it needs no administrator.
+    #[must_use]
+    pub fn is_well(self) -> bool {
+        matches!(self, Self::New | Self::Whole)
+    }
+}
+
+/// The state of a copy, with its counts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Health {
+    /// The state.
+    pub state: ReplicaState,
+    /// What the copy lacks. All counts are 0 in a degraded copy whose nodes or target are too old to count.
+    pub lacks: Lacks,
+}
+
+/// The age of a copy. Before its first run has ended, the age of its orders.
+pub(crate) fn lag(replica: &Replica, now: u64) -> u64 {
+    now.saturating_sub(replica.last.map_or(replica.added, |run| run.as_of))
+}
+
+impl Health {
+    /// Judges the copy at a target.
+    #[must_use]
+    pub fn of(snapshots: &Snapshots, target: &str, replica: &Replica, now: u64) -> Health {
+        let lacks = snapshots.sites.lacks.get(target).copied().unwrap_or_default();
+        let state = match replica {
+            _ if replica.failure.stopped_by.is_some() => ReplicaState::Failing,
+            _ if lag(replica, now) > replica.every.saturating_mul(INTERVALS_MAX) => ReplicaState::Late,
+            _ if replica.failure.has_gaps || lacks != Lacks::default() => ReplicaState::Degraded,
+            Replica { last: None, .. } => ReplicaState::New,
+            _ => ReplicaState::Whole,
+        };
+        Health { state, lacks }
+    }
+
+    /// Says what the copy lacks.
+    #[must_use]
+    pub fn lacking(&self) -> Option<String> {
+        let Lacks { files, owners, attributes, differences } = self.lacks;
+        let parts =
+            [(files, ""), (owners, "the owners of "), (attributes, "attributes of "), (differences, "the true state of ")];
+        let parts = parts.iter().filter(|(count, _)| *count > 0);
+        let parts =
+            Vec::from_iter(parts.map(|(count, what)| format!("{what}{count} file{}", if *count == 1 { "" } else { "s" })));
+        match parts.is_empty() {
+            true => (self.state == ReplicaState::Degraded).then(|| "it lacks files that the target has refused".into()),
+            false => Some(format!("it lacks {}", parts.join(", "))),
+        }
+    }
+}
+
+/// A file system that is a replica, or has been one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoleStatus {
+    /// Name of the file system.
+    pub fs: String,
+    /// Its role.
+    pub role: Role,
+    /// The name of a replica's last whole state.
+    pub snapshot: Option<String>,
+    /// The time since that has arrived.
+    pub received_s: Option<u64>,
+}
+
+/// Describes a role. `received_s` is the time since the last whole state has arrived.
+#[must_use]
+pub fn describe_role(role: Role, received_s: Option<u64>) -> String {
+    match (role, received_s) {
+        (Role::Replica, Some(age)) => format!("a read-only replica, last received {} ago", duration(age)),
+        (Role::Replica, None) => "a read-only replica that has received nothing yet".into(),
+        (Role::Promoting, _) => "a read-only replica whose promotion has not ended; repeat 'pulsar replicate promote'".into(),
+        (Role::Promoted, _) => "promoted, so it refuses its old source".into(),
+    }
+}
+
+/// The facts about a target that decide whether a replication can begin. The daemon of another site reads them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PlaceReport {
+    /// Whether the directory is empty or missing.
+    pub is_empty: bool,
+    /// Why the receiver cannot write there.
+    pub obstacle: Option<String>,
+    /// Whether the login may only receive.
+    pub is_restricted: bool,
+    /// Whether the directory is the root of a file system of Pulsar.
+    pub is_root: bool,
+    /// The file system, if it is one of Pulsar.
+    pub site: Option<SiteReport>,
+}
+
+/// A file system as the target of another site. Identities are hexadecimal digits.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SiteReport {
+    /// Its identity.
+    pub uuid: String,
+    /// Its role.
+    pub role: Option<Role>,
+    /// Its snapshots since the last change of the role.
+    pub in_this_role: Vec<String>,
+    /// The snapshots that its own replications need.
+    pub sent: Vec<String>,
+}
+
+impl SiteReport {
+    /// Describes the file system with this identity and these snapshots.
+    #[must_use]
+    pub fn of(uuid: &[u8; 16], all: &Snapshots) -> SiteReport {
+        let identity = |snapshot: &Snapshot| hex(&snapshot.title.uuid);
+        SiteReport {
+            uuid: hex(uuid),
+            role: all.sites.role,
+            in_this_role: all.in_this_role().map(identity).collect(),
+            sent: all.shown().filter(|snapshot| all.holder(snapshot).is_some()).map(identity).collect(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ReplicaState::{Degraded, Failing, Late, New, Whole};
+    use super::*;
+    use cluster::config::Run;
+
+    #[test]
+    fn the_worst_state_counts() {
+        let (mut all, mut replica) = (Snapshots::default(), Replica { every: 60, added: 1000, ..Replica::default() });
+        let states = |all: &Snapshots, replica: &Replica| [1180, 1181].map(|now| Health::of(all, "b2", replica, now).state);
+        assert_eq!(states(&all, &replica), [New, Late]);
+        replica.last = Some(Run { as_of: 1000, ..Run::default() });
+        assert_eq!(states(&all, &replica), [Whole, Late]);
+        all.sites.lacks.insert("b2".into(), Lacks { files: 1, owners: 20, ..Lacks::default() });
+        assert_eq!(states(&all, &replica), [Degraded, Late]);
+        replica.failure.stopped_by = Some("no route".into());
+        assert_eq!(states(&all, &replica), [Failing, Failing]);
+        assert_eq!(Health::of(&all, "b2", &replica, 0).lacking().unwrap(), "it lacks 1 file, the owners of 20 files");
+    }
+}

@@ -1,0 +1,106 @@
+//! The role of a replica, and the state of a replication. The tests need root and /dev/fuse. `ci` runs them.
+
+use harness::cluster::{Options, RealCluster, run, sh};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+/// The file system `copy` stands for the second site, and a script for ssh.
+const PREAMBLE: &str = r#"
+cat >ssh <<END
+#!/bin/sh
+until [ "\$1" = -- ]; do shift; done; shift 2
+PATH='$PWD/bin':\$PATH PULSAR_CONFIG='$PULSAR_CONFIG' exec sh -c "\$*"
+END
+chmod +x ssh; mkdir bin copy; ln -s "$program" bin/pulsar; PATH=$PWD/bin:$PATH
+refused() { why=$1; shift; if "$@" >said 2>&1; then exit 1; fi; grep -e "$why" said || { cat said; exit 1; }; }
+pulsar mkfs copy --copies 1; pulsar mount copy copy; trap 'umount -l copy' EXIT
+there="b:$PWD/copy" back="a:$PWD/n1"
+"#;
+
+const READ_ONLY: &str = r#"
+echo old >n2/file; exec 3>>n2/file
+pulsar replicate demote dev
+refused 'Read-only' cp ssh n2/file; refused 'Read-only' rm n1/file; refused 'Read-only' chmod 600 n2/file
+refused 'Read-only' sh -c 'cat ssh >&3'
+pulsar gc dev start; pulsar fsck dev --repair
+pulsar --config state/n2/pulsar.toml restart; refused 'Read-only' sh -c 'cat ssh >&3'
+pulsar replicate promote dev; echo new >&3; exec 3>&-
+test "$(cat n1/file | tr '\n' ' ')" = 'old new '
+"#;
+
+const HISTORY: &str = r#"
+mkdir full; : >full/old
+refused 'not empty' pulsar replicate add dev "$PWD/full"
+refused 'lies in the file system' pulsar replicate add dev "$PWD/n1/inside"
+refused 'cannot write' pulsar replicate add dev "$PWD/no/such"
+refused 'exit status' pulsar replicate add dev "$there" --ssh false
+echo first >n1/file; pulsar replicate add dev "$there" --every daily --ssh "$PWD/ssh" | grep 'n2 can take over'
+pulsar replicate run; pulsar snapshot schedule copy --monthly 3
+for text in second third fourth; do echo $text >n1/file; pulsar replicate run; done
+test "$(cat copy/.snapshots/2*Z/file copy/.snapshots/replica-*/file | sort | tr '\n' ' ')" = 'first fourth third '
+last=$(pulsar replicate status copy --json | sed -n 's/.*"snapshot": "\(.*\)".*/\1/p')
+refused 'last whole state' pulsar snapshot delete copy "$last"
+refused 'is a replica' pulsar snapshot restore copy "$last" /file
+pulsar status | grep 'keeps 3 monthly; a read-only replica'
+rm -r state/n1/data/replications; sed -i '/^allow *=/d' state/n1/pulsar.toml
+refused 'lost the order' pulsar replicate run
+"#;
+
+/// The commands of the first release with replications, and then the new ones.
+const BOTH_WAYS: &str = r#"
+echo 1 >n1/file; pulsar replicate add dev "$there" --every 1h --ssh "$PWD/ssh"; pulsar replicate run dev
+echo unsent >n1/unsent
+pulsar snapshot restore copy "$(ls copy/.snapshots | tail -n1)"; refused promoted pulsar replicate run dev "$there" --force
+echo 2 >copy/file
+pulsar replicate remove dev "$there"; pulsar replicate add copy "$back" --ssh "$PWD/ssh"; pulsar replicate run copy "$back" --force
+grep 2 n1/file; grep unsent n1/.snapshots/before-restore-*/unsent
+refused promoted pulsar replicate add dev "$there" --ssh "$PWD/ssh"
+pulsar replicate run copy; pulsar replicate remove copy "$back"; pulsar replicate add dev "$there" --ssh "$PWD/ssh"
+echo 3 >n1/file; pulsar replicate run dev; grep 3 copy/file; refused Read-only rm copy/file
+
+echo 4 >n1/file; pulsar replicate reverse copy "$back" --ssh "$PWD/ssh"
+grep 4 copy/file; refused Read-only rm n1/file; echo 5 >copy/file; pulsar replicate run; grep 5 n1/file
+
+pulsar replicate run copy; pulsar replicate remove copy "$back"; pulsar replicate add dev "$there" --ssh "$PWD/ssh"
+echo 6 >n1/file; pulsar replicate run dev; grep 6 copy/file; pulsar replicate status
+"#;
+
+fn script(nodes: usize, script: &str) {
+    let cluster = RealCluster::up(&Options { nodes, ..Options::default() });
+    let (program, config) = (cluster.program().display(), cluster.config(1));
+    let script = format!("program='{program}'; export PULSAR_CONFIG='{}'{PREAMBLE}{script}", config.display());
+    std::fs::write(cluster.dir().join("script"), script).expect("a script");
+    sh(cluster.dir(), "sh -eux script");
+    cluster.fsck(1);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_replica_binds_open_files() {
+    script(2, READ_ONLY);
+}
+
+#[test]
+#[ignore = "long: has many runs"]
+fn a_replica_keeps_its_history() {
+    script(2, HISTORY);
+}
+
+#[test]
+#[ignore = "long: has many runs"]
+fn the_direction_turns_both_ways() {
+    script(1, BOTH_WAYS);
+}
+
+#[test]
+#[ignore = "long: needs sshd"]
+fn a_cut_off_site_overwrites_nothing() {
+    let sites = [(); 2].map(|()| RealCluster::up(&Options { nodes: 1, ..Options::default() }));
+    let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../programs/sites.sh"));
+    command.args(sites.iter().map(RealCluster::dir)).env("PULSAR", sites[0].program());
+    let output = run(command, Duration::from_secs(300)).expect("the drill ends");
+    println!("{}", output.text);
+    assert_eq!(output.code, 0, "{}\n{}", output.errors, sites.each_ref().map(RealCluster::logs).concat());
+    sites.iter().for_each(|site| site.fsck(1));
+}

@@ -1,0 +1,147 @@
+//! The receiver's side of a replica's role: its admission, its report about the directory, and `pulsar replicate promote`.
+//!
+//! Invariant: an admitted receiver ends with its admission. A new daemon would take it for an ordinary program.
+
+use super::Place;
+use super::receive::{ReceiveArgs, settle};
+use super::restore::{Site, mounts_of};
+use super::send::{ask_text, call};
+use daemon::control::client::Client;
+use daemon::transfer::{Applicant, Order, RoleOrder};
+use fs::ops::LOST_AND_FOUND;
+use fs::transfer::OWN_DIRECTORY;
+use fs::transfer::record::Subject;
+use node::failure::{Cause, Context, Outcome, bail};
+use node::report::answer::Answer;
+use node::report::names::show_name;
+use node::report::replicas::PlaceReport;
+use node::report::transfer::TransferReport;
+use rustix::fs::Access;
+use std::io::Read;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// How long a promotion waits for the end of a receiver. One that has lost its source ends after a minute.
+const RECEIVER_TIME_MAX: Duration = Duration::from_secs(75);
+
+/// `None` if the daemon is too old to know roles.
+fn ask_role(client: &Client, fs: &str, order: RoleOrder, fd: Option<OwnedFd>) -> Outcome<Option<Answer>> {
+    match call(client, Order::Role { fs: fs.into(), order }, fd) {
+        Err(failure) if failure.cause == Some(Cause::UnknownRequest) => Ok(None),
+        answer => answer.map(Some),
+    }
+}
+
+/// Returns the socket that keeps the admission of this process, if it needs one.
+fn apply(client: &Client, fs: &str, order: RoleOrder) -> Outcome<Option<UnixStream>> {
+    let (own, theirs) = UnixStream::pair().context(|| "cannot create a socket".into())?;
+    let answer = ask_role(client, fs, order, Some(theirs.into()))?;
+    Ok(matches!(answer, Some(Answer::Done { text }) if !text.is_empty()).then_some(own))
+}
+
+/// Whether a directory has no names but the receiver's own directory and an empty `lost+found`.
+fn is_empty(dir: &Path) -> bool {
+    let is_spare = |entry: std::fs::DirEntry| match entry.file_name().as_bytes() {
+        LOST_AND_FOUND => entry.path().read_dir().is_ok_and(|mut names| names.next().is_none()),
+        name => name == OWN_DIRECTORY.as_bytes(),
+    };
+    dir.read_dir().is_ok_and(|mut names| names.all(|entry| entry.is_ok_and(is_spare)))
+}
+
+/// Gets the right to write into a directory, if that is the root of a replica. It lasts until this process ends.
+pub(super) fn admit(place: &Place, args: &ReceiveArgs, subject: Option<&Subject>) -> Outcome<()> {
+    let site = if args.dir.exists() { Site::of(place, &args.dir)? } else { None };
+    let Some(site) = site.filter(Site::is_root) else { return Ok(()) };
+    let is_new = || !args.dir.join(OWN_DIRECTORY).exists() && is_empty(&args.dir);
+    let applicant = Applicant {
+        base: subject.and_then(|subject| subject.from.as_ref()).map(|from| from.uuid),
+        first: subject.filter(|subject| subject.is_replica && subject.from.is_none() && is_new()).map(|subject| subject.to.uuid),
+        force: args.force,
+        is_restricted: args.login.restrict,
+    };
+    if let Some(mut socket) = apply(&site.client, &site.fs, RoleOrder::Admit(applicant))? {
+        let dir = args.dir.display().to_string();
+        std::thread::spawn(move || {
+            let mut why = String::new();
+            let _ = socket.read_to_string(&mut why);
+            let why = if why.is_empty() { "its daemon has stopped; the next run continues" } else { &why };
+            let _ = std::io::Write::write_all(
+                &mut std::io::stderr(),
+                format!("pulsar: cannot receive into {dir}: {why}\n").as_bytes(),
+            );
+            std::process::exit(1);
+        });
+    }
+    Ok(())
+}
+
+/// Describes a directory for a source that may want to replicate into it.
+pub(super) fn describe(place: &Place, args: &ReceiveArgs) -> Outcome<PlaceReport> {
+    let (dir, exists) = (&args.dir, args.dir.exists());
+    let above = dir.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let nearest = if exists { dir } else { above };
+    let site = if nearest.exists() { Site::of(place, nearest)? } else { None };
+    let is_root = exists && site.as_ref().is_some_and(Site::is_root);
+    let site = match site.map(|site| ask_role(&site.client, &site.fs, RoleOrder::Describe, None)).transpose()?.flatten() {
+        Some(Answer::Transfer(TransferReport::Site(site))) => Some(site),
+        _ => None,
+    };
+    let obstacle = match rustix::fs::access(nearest.join("."), Access::WRITE_OK) {
+        Err(error) => Some(std::io::Error::from(error).to_string()),
+        Ok(()) if !is_root && site.as_ref().and_then(|site| site.role).is_some_and(|role| role.is_read_only()) => {
+            Some("it lies in a replica".into())
+        }
+        Ok(()) => None,
+    };
+    let obstacle = obstacle.map(|why| format!("cannot write in {}: {why}", show_name(nearest.as_os_str().as_bytes())));
+    Ok(PlaceReport { is_empty: !exists || is_empty(dir), obstacle, is_restricted: args.login.restrict, is_root, site })
+}
+
+/// Makes a replica writable as it is. Returns a sentence about that, unless the file system is no replica.
+pub(super) fn promote_as_it_is(client: &Client, fs: &str) -> Outcome<Option<String>> {
+    Ok(match ask_role(client, fs, RoleOrder::Promote, None)? {
+        Some(Answer::Done { text }) if !text.is_empty() => Some(text),
+        _ => None,
+    })
+}
+
+/// Whether a file system is a replica.
+pub(super) fn is_replica(client: &Client, fs: &str) -> Outcome<bool> {
+    let answer = ask_role(client, fs, RoleOrder::Describe, None)?;
+    Ok(matches!(answer, Some(Answer::Transfer(TransferReport::Site(site))) if site.role.is_some_and(|role| role.is_read_only())))
+}
+
+/// Waits until no receiver works in a directory.
+pub(super) fn until_unlocked(dir: &Path) -> Outcome<()> {
+    let (Ok(own), began) = (std::fs::File::open(dir.join(OWN_DIRECTORY)), Instant::now()) else { return Ok(()) };
+    while own.try_lock().is_err() {
+        if began.elapsed() > RECEIVER_TIME_MAX {
+            bail!("a receiver hangs in {}; 'pulsar locks' names it. End it, and repeat this command", dir.display());
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    Ok(())
+}
+
+/// Refuses the source of a replica, returns the replica to its last whole state, and only then lets programs write.
+pub(super) fn promote(place: &Place, fs: &str) -> Outcome<String> {
+    let client = place.client()?;
+    let Some(dir) = mounts_of(&client)?.into_iter().find(|mount| mount.name() == fs && !mount.has("ro")).map(|mount| mount.dir)
+    else {
+        bail!("a promotion needs a mount of {fs} without 'ro' on this node; run 'pulsar mount {fs} DIR' first");
+    };
+    let Some(_admission) = apply(&client, fs, RoleOrder::BeginPromotion)? else {
+        bail!("pulsard is too old to know replicas; run 'pulsar restart'");
+    };
+    until_unlocked(&dir)?;
+    let report = settle(place, &dir).context(|| format!("{fs} refuses its source, but stays read-only"))?;
+    let promoted = ask_text(&client, Order::Role { fs: fs.into(), order: RoleOrder::Promote })?;
+    Ok(match report.current {
+        _ if report.partial.is_some() || report.is_torn => format!("{promoted}\nwarning: it has only a part of its last stream"),
+        Some(last) => format!("{promoted}; the last run that it has is {}", show_name(last.name.as_bytes())),
+        None => promoted,
+    })
+}
