@@ -429,3 +429,31 @@ async fn a_rescued_file_leaves_its_quota() {
     nodes.require_exact("after the rescue").await;
     assert_eq!(nodes.truth().await[&project].files, 1);
 }
+
+#[tokio::test]
+async fn a_marking_takes_no_space() {
+    let nodes = Nodes::new(1, 1024).await;
+    let (fs, dir) = (nodes.get(0), nodes.dir(nodes.get(0).root(), "dir").await);
+    for name in 0..50 {
+        file(&fs, 1, dir, &name.to_string()).await.unwrap();
+    }
+    fs.memory().cut(Title::default());
+    let before = fs.disk().usage().await.unwrap().free;
+    let id = nodes.project(dir).await;
+    assert_eq!(nodes.truth().await[&Who::Project(id)].files, 51);
+    fs.dissolve_project(id).await.and(fs.mark_projects(&mut |_, _, _| {}).await).unwrap();
+    assert_eq!(fs.disk().usage().await.unwrap().free, before);
+    assert_eq!(fs.report().await.issues, []);
+}
+
+/// The count adds the changes after its cut, so it must not find them in its snapshot too.
+#[tokio::test]
+async fn a_count_sees_the_old_projects() {
+    let nodes = Nodes::new(1, 1024).await;
+    let (fs, dir) = (nodes.get(0), nodes.dir(nodes.get(0).root(), "dir").await);
+    file(&fs, 1, dir, "file").await.unwrap();
+    fs.memory().cut(Title { origin: Origin::Count(nodes.lives()[0]), ..Title::default() });
+    nodes.project(dir).await;
+    fs.count(&fs.disk().snapshots().all[0], &[], &|_| false, &mut |_, _, _| {}).await.unwrap();
+    nodes.require_exact("marked during the count").await;
+}

@@ -173,9 +173,9 @@ impl Payer {
 /// A damaged count of blocks must not overflow when it is turned into bytes.
 const BLOCKS_MAX: u64 = i64::MAX as u64 / BLOCK_SIZE as u64;
 
-/// Whether two blocks of an inode differ in more than the access time.
-pub(crate) fn differs_beyond_atime(a: &[u8], b: &[u8]) -> bool {
-    a[..56] != b[..56] || a[68..] != b[68..]
+/// Whether snapshots can tell two blocks of an inode apart. None freezes the access time, and only a count reads the project.
+pub(crate) fn differs_for_snapshots(a: &[u8], b: &[u8], is_counting: bool) -> bool {
+    a[..56] != b[..56] || a[68..164] != b[68..164] || a[168..] != b[168..] || is_counting && a[164..168] != b[164..168]
 }
 
 /// An inode's own record of one of its names. A directory entry is valid only if its inode has the matching record.

@@ -9,7 +9,7 @@
 
 use super::btree::Rooted;
 use super::history::{History, Place, Record};
-use super::inode::{Age, Ino, Inode, differs_beyond_atime};
+use super::inode::{Age, Ino, Inode, differs_for_snapshots};
 use super::transaction::{Source, Transaction, read_each};
 use crate::charges::{Payer, Transfer};
 use crate::error::{FsError, Result};
@@ -119,8 +119,9 @@ impl Transaction<'_> {
         let seer = snapshots.first_in(old.since.next()..=snapshots.made).filter(|_| old.until.is_none()).map(|seer| seer.number);
         let freed = own().find(|(_, write)| write.block == ino.block() && write.content == Content::Free).map(|(at, _)| at);
         let removal = freed.filter(|_| seer.is_some() || old.history.is_some());
+        let is_counting = snapshots.counting().is_some();
         let changes = |write: &Write| match &write.content {
-            Content::Data(new) if write.block == ino.block() => differs_beyond_atime(&old.stamp(new), &block),
+            Content::Data(new) if write.block == ino.block() => differs_for_snapshots(&old.stamp(new), &block, is_counting),
             _ => true,
         };
         let is_changed = own().any(|(at, write)| freed.is_none_or(|freed| at < freed) && changes(write));
