@@ -116,6 +116,15 @@ pub struct Usage {
     pub free_away: u64,
     /// Whether some mirrors are unreachable.
     pub is_partial: bool,
+    /// The number of free blocks that only [`Disk::alloc_for_removal`] gets. Fewer may be left.
+    pub for_removals: u64,
+}
+
+impl Usage {
+    /// The number of blocks that ordinary operations can count on.
+    pub fn available(&self) -> u64 {
+        self.free.saturating_sub(self.for_removals)
+    }
 }
 
 /// A write of an operation, by its position in it.
@@ -397,6 +406,11 @@ pub trait Disk: Any + Send + Sync {
     /// something is written to the blocks. Give unused blocks back with `unalloc`.
     fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>>;
 
+    /// Like `alloc`, but may also take the last blocks, which a file system with snapshots keeps for removals.
+    fn alloc_for_removal(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>> {
+        self.alloc(use_, near, count)
+    }
+
     /// Like `alloc`, but returns `None` if that would involve another node or a wait.
     fn try_alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent>;
 
@@ -520,9 +534,9 @@ pub trait Disk: Any + Send + Sync {
         Box::pin(async { Ok(()) })
     }
 
-    /// Whether so many blocks are free. If they are not, it recalls the other nodes' frees while the free space grows.
+    /// Whether so many blocks are available. If they are not, it recalls the other nodes' frees while the free space grows.
     fn has_room(&self, blocks: u64) -> BoxFuture<'_, Result<bool, DiskError>> {
-        Box::pin(async move { Ok(blocks <= self.usage().await?.free) })
+        Box::pin(async move { Ok(blocks <= self.usage().await?.available()) })
     }
 
     /// Tags of blocks as they are on the disks, for the collector and the checker. See `mirror::Mirrors::tags`.

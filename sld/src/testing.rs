@@ -13,7 +13,7 @@ use crate::api::{
     After, Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, TokenSet, Upcalls, Usage,
     Use, Want, Write, WriteId, ZEROS,
 };
-use crate::blocks::allocator::{Allocator, Outcome};
+use crate::blocks::allocator::{Allocator, Outcome, floor_of, has_floor};
 use crate::tokens::holder::Forgotten;
 use bytes::Bytes;
 use cluster::config::{Life, Snapshots, Title};
@@ -412,8 +412,19 @@ impl Disk for MemoryDisk {
         Box::pin(async move { self.try_alloc(use_, near, count).ok_or(DiskError::NoSpace) })
     }
 
+    fn alloc_for_removal(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>> {
+        Box::pin(async move {
+            let mut state = self.shared.state.lock();
+            state.allocator.set_floor(false);
+            state.alloc(use_, near, count).ok_or(DiskError::NoSpace)
+        })
+    }
+
     fn try_alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent> {
-        self.shared.state.lock().alloc(use_, near, count)
+        let mut state = self.shared.state.lock();
+        let has_floor = has_floor(&state.timeline.snapshots);
+        state.allocator.set_floor(has_floor);
+        state.alloc(use_, near, count)
     }
 
     fn unalloc(&self, extent: Extent) {
@@ -547,6 +558,8 @@ impl Disk for MemoryDisk {
             Ok(state.mirrors.values().fold(Usage::default(), |sum, space| Usage {
                 blocks: sum.blocks + u64::from(space.blocks),
                 free: sum.free + u64::from(space.free),
+                for_removals: sum.for_removals
+                    + if has_floor(&state.timeline.snapshots) { floor_of(space.blocks.into()) } else { 0 },
                 ..sum
             }))
         })

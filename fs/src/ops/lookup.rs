@@ -270,7 +270,7 @@ impl FileSystem {
                 block_size: BLOCK_SIZE as u32,
                 blocks: usage.blocks,
                 free: usage.free + usage.free_away,
-                available: usage.free,
+                available: usage.available(),
                 files: usage.blocks,
                 files_free: usage.free + usage.free_away,
                 name_max: NAME_MAX as u32,

@@ -15,7 +15,7 @@ use super::{FileSystem, Locks};
 use crate::error::{FsError, Result, present};
 use crate::store::format::{ATTRIBUTE_BLOCKS_MAX, ATTRIBUTES_NEXT_AT, check_header, get_u64, magic};
 use crate::store::inode::{Body, FileKind, Ino, Inode};
-use crate::store::transaction::{Source, Transaction};
+use crate::store::transaction::{Duty, Source, Transaction};
 use crate::store::{btree, extent};
 use cluster::shell::pace::{Pace, Share};
 use cluster::{BlockNo, BoxFuture};
@@ -358,7 +358,7 @@ impl FileSystem {
     async fn try_reclaim(&self, ino: Ino, mut operations: usize) -> Result<Option<bool>> {
         let mut locks = Locks::new([(ino.object(), Mode::Exclusive)]);
         while operations > 0 {
-            let mut work = self.begin(&mut locks).await?;
+            let mut work = self.begin_for(Duty::Removal, &mut locks).await?;
             if !present(work.load(ino).await)?.is_some_and(|inode| inode.is_orphan()) || self.is_open(ino) {
                 return Ok(Some(false));
             }

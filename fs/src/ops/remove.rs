@@ -10,6 +10,7 @@ use crate::store::directory::check_name;
 use crate::store::format::Time;
 use crate::store::inode::{APPEND_ONLY, IMMUTABLE, Ino, Parent};
 use crate::store::parents;
+use crate::store::transaction::Duty;
 use sld::{After, Mode, WriteId};
 
 impl FileSystem {
@@ -52,7 +53,7 @@ impl FileSystem {
     async fn try_remove(&self, parent: Ino, name: &[u8], directory: bool) -> Result<Vec<Ino>> {
         let mut locks = Locks::new([(parent.object(), Mode::Exclusive)]);
         loop {
-            let mut work = self.begin(&mut locks).await?;
+            let mut work = self.begin_for(Duty::Removal, &mut locks).await?;
             work.load_dir(parent).await?;
             let Some(resolved) = work.resolve_damaged(parent, name, Mode::Exclusive).await? else {
                 work.missed(parent, name, Need::Removal).await;

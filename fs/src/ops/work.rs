@@ -133,7 +133,7 @@ impl FileSystem {
         self.begin_read(locks).await
     }
 
-    /// Like `begin`, for the collector, a repair or the ledger. No quota refuses their changes.
+    /// Like `begin`, for a removal, the collector, a repair or the ledger. No quota refuses their changes.
     pub(crate) async fn begin_for(&self, duty: Duty, locks: &mut Locks) -> Result<Work<'_>> {
         let mut work = self.begin(locks).await?;
         work.tx.set_duty(duty);

@@ -67,6 +67,15 @@ impl Scene {
         usage.blocks - usage.free
     }
 
+    /// Allocates the blocks that the disk keeps for removals.
+    async fn take_last_blocks(&self) -> Vec<sld::Extent> {
+        let mut taken = Vec::new();
+        while let Ok(extent) = self.fs.disk().alloc_for_removal(sld::Use::Meta, None, 1).await {
+            taken.push(extent);
+        }
+        taken
+    }
+
     async fn freed_by(&self, numbers: &VecSet<Cut>) -> u64 {
         self.fs.held(&mut |_, _, _| {}).await.unwrap().freed_by(numbers, &self.fs.disk().snapshots())
     }
@@ -233,11 +242,33 @@ async fn a_full_disk_spares_the_snapshot() {
     scene.cut().await;
     assert_eq!(scene.write(old, 0..700, 2).await, Err(FsError::NoSpace));
     assert_eq!(scene.write(filler, 0..9, 2).await, Err(FsError::NoSpace));
+    let rest = scene.take_last_blocks().await;
     assert_eq!(scene.fs.unlink(&ROOT, root, b"old").await, Err(FsError::NoSpace));
+    rest.into_iter().for_each(|extent| scene.fs.disk().unalloc(extent));
     scene.verify("full").await;
     scene.require_tidy("full").await;
     scene.end("full").await;
     scene.write(old, 0..700, 2).await.unwrap();
+}
+
+#[tokio::test]
+async fn full_disks_remove_files_under_snapshots() {
+    let mut scene = Scene::new(&[2048]).await;
+    let root = scene.fs.root();
+    let dir = scene.fs.make(&ROOT, root, b"dir", crate::NewNode::Directory, 0o755).await.unwrap().ino;
+    scene.fs.make(&ROOT, dir, b"small", crate::NewNode::File, 0o644).await.unwrap();
+    let (_, log, filler) = (scene.file("large", 600).await, scene.file("log", 20).await, scene.file("filler", 0).await);
+    scene.cut().await;
+    assert_eq!(scene.write(filler, 0..2048, 2).await, Err(FsError::NoSpace));
+    assert_eq!(scene.fs.stat_fs().await.map(|stat| (stat.available, stat.free)), Ok((0, 32)));
+    assert_eq!(scene.fs.truncate(log, 21 * BLOCK).await, Err(FsError::NoSpace));
+    scene.fs.truncate(log, 0).await.unwrap();
+    scene.fs.unlink(&ROOT, dir, b"small").await.unwrap();
+    scene.fs.rmdir(&ROOT, root, b"dir").await.unwrap();
+    scene.fs.unlink(&ROOT, root, b"large").await.unwrap();
+    scene.verify("removed").await;
+    scene.require_tidy("removed").await;
+    scene.end("removed").await;
 }
 
 /// The records of a large file need new blocks for their tree.
@@ -250,8 +281,10 @@ async fn expiry_finishes_a_removal_that_lacked_space() {
     scene.fs.open(old, crate::OpenFlags::default()).await.unwrap();
     scene.fs.unlink(&ROOT, scene.fs.root(), b"scattered").await.unwrap();
     assert_eq!(scene.write(filler, 0..1024, 2).await, Err(FsError::NoSpace));
+    let rest = scene.take_last_blocks().await;
     scene.fs.close(old).await.unwrap();
     assert!(scene.fs.attributes(old).await.is_ok());
+    rest.into_iter().for_each(|extent| scene.fs.disk().unalloc(extent));
     scene.verify("full").await;
     scene.end("full").await;
 }

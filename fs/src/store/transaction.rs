@@ -97,9 +97,12 @@ pub(crate) enum Duty {
     Program,
     /// The same without the limits.
     Upkeep,
+    /// Like `Upkeep`, for a removal or a truncation. It may take the last free blocks.
+    Removal,
     /// It only keeps old blocks, because the ledger may be damaged too. A count follows.
     Repair,
-    /// It changes only blocks that no snapshot sees and no quota counts.
+    /// It changes only blocks that no snapshot sees and no quota counts. It may take the last free blocks, because removals need the
+    /// ledger.
     Bare,
 }
 
@@ -210,6 +213,7 @@ impl<'a> Transaction<'a> {
         let beside = owner.and_then(|owner| self.disk.alloc_beside(use_, owner, near.unwrap_or(owner), count));
         let extent = match beside.or_else(|| self.disk.try_alloc(use_, near, count)) {
             Some(extent) => extent,
+            None if matches!(self.duty, Duty::Removal | Duty::Bare) => self.disk.alloc_for_removal(use_, near, count).await?,
             None => self.disk.alloc(use_, near, count).await?,
         };
         self.allocated.push(extent);

@@ -21,9 +21,13 @@
 //! - When a region is handed over, the list of its blocks that are not durable yet goes with it (`reserved`).
 //! - No block of a `withheld` mirror is allocated before the allocator has entered a later revision.
 //!
-//! Excludes: special places (`wishes`), requests for leases (the shell), the freeing of blocks (`writeback`).
+//! Excludes: special places (`wishes`), the blocks for removals (`floor`), requests for leases (the shell), the freeing of blocks
+//! (`writeback`).
 
+mod floor;
 mod wishes;
+
+pub use floor::{floor_of, has_floor};
 
 use crate::api::{Extent, Mode, Use};
 use crate::tokens::holder::Forgotten;
@@ -71,6 +75,8 @@ struct Region {
     /// A set bit means that the block may be allocated.
     words: Vec<u64>,
     free: u32,
+    /// The number of free blocks that it keeps for removals.
+    floor: u32,
     cursor: u32,
     busy: BTreeSet<u32>,
     use_: Use,
@@ -198,6 +204,7 @@ pub struct Allocator {
     /// Whether each region serves both uses, because one of them can get no region.
     shared: bool,
     is_compact: bool,
+    has_floor: bool,
     /// Mirrors that cannot be written to now. The allocator skips their blocks.
     away: VecSet<MirrorId>,
     /// The newest revision that the allocator has entered.
@@ -253,6 +260,7 @@ impl Allocator {
             found = self.choose(use_, size, near, count, false);
         }
         let (id, at, n) = found?;
+        let n = n.min(self.free_in(id));
         if size == Some(Size::Small) {
             self.regions.entry(id).and_modify(|r| r.has_small = r.use_ == Use::Data);
         }
@@ -400,7 +408,7 @@ impl Allocator {
     /// Number of free blocks for structures or large files that this node knows of in a mirror.
     fn free_at(&self, use_: Use, mirror: MirrorId) -> u32 {
         let regions = self.regions.range((mirror, 0)..=(mirror, u32::MAX));
-        regions.filter(|(id, r)| r.use_ == use_ && !r.has_small && self.is_usable(**id, r)).map(|(_, r)| r.free).sum()
+        regions.filter(|(id, r)| r.use_ == use_ && !r.has_small && self.is_usable(**id, r)).map(|(_, r)| self.spare(r)).sum()
     }
 
     /// A home mirror in which this node has no region for data.
@@ -419,7 +427,7 @@ impl Allocator {
     }
 
     fn is_usable(&self, id: RegionId, region: &Region) -> bool {
-        !region.closed && region.free > 0 && !self.away.contains(&id.0) && !self.withheld.contains(&id.0)
+        !region.closed && self.spare(region) > 0 && !self.away.contains(&id.0) && !self.withheld.contains(&id.0)
     }
 
     /// Follows a configuration. Ends the leases in mirrors that no longer exist, and returns their regions.
@@ -629,6 +637,7 @@ impl Allocator {
         let r = self.regions.entry(id).or_insert_with(|| Region {
             words: vec![0; WORDS],
             free: 0,
+            floor: 0,
             cursor: 0,
             busy: BTreeSet::new(),
             use_,
@@ -663,6 +672,7 @@ impl Allocator {
                 free.get(w as usize).copied().unwrap_or(0) & mask
             })
             .collect();
+        r.floor = floor::floor_in(blocks.into(), id.1);
         r.free = r.words.iter().map(|w| w.count_ones()).sum();
         for (i, free) in changes {
             r.set(i, free);
@@ -707,7 +717,7 @@ impl Allocator {
     pub fn short(&self, near: Option<MirrorId>) -> Option<(Use, Option<MirrorId>)> {
         let within_reach = || self.regions.iter().filter(|(id, _)| !self.away.contains(&id.0)).map(|(_, r)| r);
         let short = [Use::Meta, Use::Data].into_iter().find(|u| {
-            let free: u32 = within_reach().filter(|r| r.use_ == *u && !r.closed).map(|r| r.free).sum();
+            let free: u32 = within_reach().filter(|r| r.use_ == *u && !r.closed).map(|r| self.spare(r)).sum();
             free < LOW && !within_reach().any(|r| r.use_ == *u && r.loading.is_some())
         });
         short
@@ -741,7 +751,7 @@ impl Allocator {
                 let range = join(id, 0)..=join(id, REGION_BLOCKS - 1);
                 let known = match self.regions.get(&id) {
                     Some(r) if r.closed || r.loading.is_some() => continue,
-                    Some(r) => r.free + self.pending.range(range).count() as u32,
+                    Some(r) => self.spare(r) + self.pending.range(range).count() as u32,
                     None => 0,
                 };
                 if *free > known {
@@ -756,7 +766,7 @@ impl Allocator {
 
     /// Whether this node has a region, and knows that it can allocate none of its blocks.
     pub fn is_spent(&self, id: RegionId) -> bool {
-        self.regions.get(&id).is_some_and(|r| !r.closed && r.loading.is_none() && r.free == 0)
+        self.regions.get(&id).is_some_and(|r| !r.closed && r.loading.is_none() && self.spare(r) == 0)
     }
 
     /// Whether a region whose disks show this many free blocks may have one for this node.
@@ -764,9 +774,9 @@ impl Allocator {
         !self.is_spent(id) || free as usize > self.pending.range(join(id, 0)..=join(id, REGION_BLOCKS - 1)).count()
     }
 
-    /// Number of free blocks in a region, if this node leases it.
+    /// Number of blocks that a region can give, if this node leases it.
     pub fn free_in(&self, id: RegionId) -> u32 {
-        self.regions.get(&id).map_or(0, |r| r.free)
+        self.regions.get(&id).map_or(0, |r| self.spare(r))
     }
 
     /// Regions whose leases this node should release: those without free blocks, and those beyond the maximum number.
@@ -776,7 +786,7 @@ impl Allocator {
             let most = if kind.0 == Use::Scattered { wishes::SCATTERED_MAX } else { REGIONS_MAX };
             let of = self.regions.iter().filter(|(id, _)| !self.away.contains(&id.0));
             let of = of.filter(|(_, r)| (r.use_, r.has_small) == kind && !r.closed && r.loading.is_none());
-            let mut of: Vec<(u32, RegionId)> = of.map(|(id, r)| (r.free, *id)).collect();
+            let mut of: Vec<(u32, RegionId)> = of.map(|(id, r)| (self.spare(r), *id)).collect();
             of.sort();
             let count = of.len();
             out.extend(
@@ -802,8 +812,8 @@ impl Allocator {
 
     /// Forgets everything except the state of the mirrors.
     pub fn reset(&mut self) {
-        let Allocator { next_load, is_compact, away, revision, withheld, homes, .. } = std::mem::take(self);
-        *self = Allocator { next_load, is_compact, away, revision, withheld, homes, ..Allocator::default() };
+        let Allocator { next_load, is_compact, has_floor, away, revision, withheld, homes, .. } = std::mem::take(self);
+        *self = Allocator { next_load, is_compact, has_floor, away, revision, withheld, homes, ..Allocator::default() };
     }
 
     /// Like `reset`, but keeps the blocks that the write-behind has. Call this when the node has lost its tokens.

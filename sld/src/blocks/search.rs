@@ -30,11 +30,20 @@ const SPARE_SHARE: u64 = 8;
 pub enum Goal {
     /// An operation needs blocks.
     Blocks,
-    /// A repair needs blocks. It may use the suspect mirrors last.
+    /// A removal needs blocks. It may take those below the floor.
+    Removal,
+    /// A repair needs blocks. It may take those below the floor, and use the suspect mirrors last.
     Repair,
     /// An operation would like a special place, and can do without it.
     #[default]
     Wish,
+}
+
+impl Goal {
+    /// Whether it may take the blocks that the allocator keeps for removals.
+    pub fn passes_floor(self) -> bool {
+        matches!(self, Goal::Removal | Goal::Repair)
+    }
 }
 
 /// The shell's next step.
@@ -208,7 +217,7 @@ impl Search {
             _ if has_seen_all && now.may_recall && !self.has_recalled => Next::AwaitFrees,
             _ if has_seen_all => Next::Full,
             Goal::Repair => Next::EnterSuspects,
-            Goal::Blocks | Goal::Wish => Next::OutOfReach,
+            Goal::Blocks | Goal::Removal | Goal::Wish => Next::OutOfReach,
         }
     }
 
@@ -237,6 +246,11 @@ impl Search {
             Some(Next::AwaitFrees) => Cause::Notice,
             _ => self.obstacle.unwrap_or(Cause::Space),
         }
+    }
+
+    /// The reason for the search.
+    pub fn goal(&self) -> Goal {
+        self.goal
     }
 
     /// Whether the search may use the suspect mirrors.

@@ -9,6 +9,7 @@
 
 use super::disk::{DiskShared, PulsarDisk};
 use crate::api::{DiskError, Extent, FlushTarget};
+use crate::blocks::allocator::has_floor;
 use crate::blocks::young::Young;
 use crate::calls::{Cause, waiting_for};
 use cluster::config::{Attempt, Life, PoolCommand, SnapshotCommand, Snapshots};
@@ -88,6 +89,7 @@ impl DiskShared {
             (gate.attempt, gate.is_closed, gate.narrowing) = (attempt, false, Narrowing::default());
         }
         gate.life = config.life_of(self.node.cluster.local());
+        state.allocator.set_floor(has_floor(snapshots));
         drop(state);
         self.room.notify_waiters();
     }

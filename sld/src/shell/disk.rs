@@ -712,6 +712,11 @@ impl Disk for PulsarDisk {
         Box::pin(self.shared.search(goal, Wanted::Blocks { use_, near, count }))
     }
 
+    fn alloc_for_removal(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>> {
+        let goal = if self.purpose == Purpose::Repair { Goal::Repair } else { Goal::Removal };
+        Box::pin(self.shared.search(goal, Wanted::Blocks { use_, near, count }))
+    }
+
     fn try_alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent> {
         self.shared.try_alloc(use_, near, count)
     }

@@ -91,6 +91,7 @@ impl DiskShared {
         // The wanted mirror usually has room. Then the cost of a lease does not depend on the number of mirrors.
         if let Some(mirror) = near.filter(|mirror| asking != Asking::Rudely && is_within_reach(&config, *mirror))
             && let Ok(Ok(space)) = tokio::time::timeout(PATIENCE, self.node.mirrors.space(mirror)).await
+            && let space = self.seen_by(search, |own| own.above_floor(space))
             && let lease @ Lease { found: Found::Something, .. } =
                 self.lease_among(&[(mirror, space)], use_, near, asking, search).await?
         {
@@ -116,7 +117,7 @@ impl DiskShared {
         let (mut candidates, leased) = {
             let mut state = self.state.lock();
             state.lease_for = use_;
-            (state.allocator.candidates(spaces, near, |id| mine.contains(&id)), state.allocator.regions())
+            state.allocator.for_goal(search.goal(), |own| (own.candidates(spaces, near, |id| mine.contains(&id)), own.regions()))
         };
         candidates.retain(|id| search.has_hope(*id, offers[id]));
         // The node acts as if those that have just been declared dead still had their regions.
@@ -139,15 +140,15 @@ impl DiskShared {
                     continue;
                 }
                 state.leases.insert(id, Applicant { answer, is_done: Some(is_done) });
-                state.allocator.free_in(id)
+                state.allocator.for_goal(search.goal(), |own| own.free_in(id))
             };
             self.node.step(|t, now, step| t.with(now, step, |h, out| h.lease(object(id), steals, out)));
             match tokio::time::timeout(PATIENCE, answered).await {
-                Ok(Ok(Leased::Yes)) if self.state.lock().allocator.free_in(id) > before => {
+                Ok(Ok(Leased::Yes)) if self.seen_by(search, |own| own.free_in(id)) > before => {
                     return Ok(Lease { found: Found::Something, _grace: Some(grace) });
                 }
                 // A region that has gained nothing may still have free blocks, which the other use has.
-                Ok(Ok(Leased::Yes)) if self.state.lock().allocator.is_spent(id) => search.note_spent(id, offers[&id]),
+                Ok(Ok(Leased::Yes)) if self.seen_by(search, |own| own.is_spent(id)) => search.note_spent(id, offers[&id]),
                 Ok(Ok(Leased::Unreadable)) => search.note_spent(id, offers[&id]),
                 Ok(Ok(Leased::Yes | Leased::No)) => {}
                 Ok(Err(_)) => return Err(self.node.broken()),

@@ -56,6 +56,7 @@ impl DiskShared {
 
     pub(super) async fn lease_in(self: &Arc<Self>, use_: Use, mirror: MirrorId, search: &mut Search) -> Result<Lease, DiskError> {
         let space = self.node.mirrors.space(mirror).await.map_err(disk_error)?;
+        let space = self.seen_by(search, |own| own.above_floor(space));
         self.lease_among(&[(mirror, space)], use_, None, Asking::Ahead, search).await
     }
 

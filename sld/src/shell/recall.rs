@@ -97,7 +97,7 @@ impl DiskShared {
 
     async fn count_afresh(self: &Arc<Self>) -> Result<u64, DiskError> {
         self.state.lock().usage_until = cluster::Instant(0);
-        Ok(self.usage().await?.free)
+        Ok(self.usage().await?.available())
     }
 }
 

@@ -4,6 +4,7 @@ use super::disk::DiskShared;
 use super::lease::{Asking, Lease, PATIENCE, offers};
 use super::view::is_within_reach;
 use crate::api::{DiskError, Extent, FlushTarget, InWindow, Use};
+use crate::blocks::allocator::Allocator;
 use crate::blocks::search::{Found, Goal, Next, Search, Situation};
 use crate::calls::{Cause, waiting_for};
 use crate::tokens::message::region_of;
@@ -70,7 +71,7 @@ impl DiskShared {
                 return Err(self.node.broken());
             }
             let config = self.config();
-            let now = self.situation(&config);
+            let now = self.situation(&config, goal);
             let (next, cause) = (search.next(last.found, now), search.cause());
             turn.take_if(|_| !next.has_turn());
             let step = async {
@@ -111,14 +112,23 @@ impl DiskShared {
         extent.inspect(|extent| self.node.uses.lock().note(region_of(extent.start)))
     }
 
+    /// Looks at the allocator as a search sees it.
+    pub(super) fn seen_by<T>(&self, search: &Search, look: impl FnOnce(&Allocator) -> T) -> T {
+        self.state.lock().allocator.for_goal(search.goal(), |allocator| look(allocator))
+    }
+
     /// Allocates in the regions that this node has.
     pub(super) fn take(self: &Arc<Self>, wanted: Wanted, search: &Search) -> Option<Extent> {
+        let goal = search.goal();
         match wanted {
             _ if !self.node.serving() => None,
             Wanted::Blocks { use_, count, .. } if search.is_in_suspects() => {
                 let suspects = self.config().suspects(self.fs);
-                self.used(self.state.lock().allocator.alloc_despite(&suspects, use_, count))
+                self.used(self.state.lock().allocator.for_goal(goal, |own| own.alloc_despite(&suspects, use_, count)))
             }
+            Wanted::Blocks { use_, near, count } if goal.passes_floor() => self
+                .try_alloc(use_, near, count)
+                .or_else(|| self.used(self.state.lock().allocator.for_goal(goal, |own| own.alloc(use_, near, count)))),
             Wanted::Blocks { use_, near, count } => self.try_alloc(use_, near, count),
             Wanted::Window { place, count } => self.used(self.state.lock().allocator.alloc_in_window(place, count)),
             Wanted::Region { .. } => None,
@@ -133,7 +143,7 @@ impl DiskShared {
         }
     }
 
-    fn situation(&self, config: &Arc<Config>) -> Situation {
+    fn situation(&self, config: &Arc<Config>, goal: Goal) -> Situation {
         // During a clearing these facts cost a run of the planner, so all searches share them.
         let known = self.planned.lock().clone().filter(|(known, _)| Arc::ptr_eq(known, config));
         let (_, planned) = known.unwrap_or_else(|| {
@@ -149,14 +159,14 @@ impl DiskShared {
             self.planned.lock().insert((config.clone(), planned)).clone()
         });
         let (is_cut_off, may_recall) = (!self.node.serving(), self.may_recall());
-        let allocator = &self.state.lock().allocator;
+        let allocator = &mut self.state.lock().allocator;
         Situation {
             is_cut_off,
             may_recall,
             entered: allocator.revision(),
             is_withholding: allocator.is_withholding(),
             has_leaving: allocator.has_leaving(),
-            has_other_use: allocator.has_any(),
+            has_other_use: allocator.for_goal(goal, |allocator| allocator.has_any()),
             ..planned
         }
     }
@@ -164,9 +174,9 @@ impl DiskShared {
     /// Asks the mirrors whether they have a block that a search may still get.
     async fn count(&self, search: &Search) -> Result<Found, DiskError> {
         let (spaces, late) = self.open_spaces(search).await?;
-        let state = self.state.lock();
-        let has_hope =
-            offers(&spaces).any(|(region, free)| search.has_hope(region, free) && state.allocator.may_gain(region, free));
+        let has_hope = self.seen_by(search, |own| {
+            offers(&spaces).any(|(region, free)| search.has_hope(region, free) && own.may_gain(region, free))
+        });
         Ok(late.unwrap_or(if has_hope { Found::Something } else { Found::Nothing }))
     }
 

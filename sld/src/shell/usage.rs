@@ -5,6 +5,7 @@ use super::fetch::disk_error;
 use super::lease::PATIENCE;
 use super::view::is_within_reach;
 use crate::api::{DiskError, Usage};
+use crate::blocks::allocator::{floor_of, has_floor};
 use crate::blocks::search::{Found, Search};
 use crate::calls::{Cause, waiting_for};
 use cluster::{Config, MirrorId};
@@ -57,6 +58,8 @@ impl DiskShared {
             |id: &MirrorId| spaces.binary_search_by_key(id, |(heard, _)| *heard).is_err() && is_within_reach(&config, *id);
         let late = self.mirrors_in(&config).into_iter().map(|(id, _)| id).find(is_late);
         spaces.retain(|(mirror, _)| search.is_in_suspects() || !suspects.contains(mirror));
+        let spaces =
+            self.seen_by(search, |own| spaces.into_iter().map(|(mirror, space)| (mirror, own.above_floor(space))).collect());
         Ok((spaces, late.map(|mirror| Found::Late(Cause::Mirror(mirror)))))
     }
 
@@ -85,7 +88,7 @@ impl DiskShared {
         let mut state = self.state.lock();
         let state = &mut *state;
         state.last_free.extend(spaces.iter().copied());
-        let mut usage = Usage { blocks: pooled, free: pooled, free_away: 0, is_partial: !is_all };
+        let mut usage = Usage { blocks: pooled, free: pooled, is_partial: !is_all, ..Usage::default() };
         for (mirror, blocks) in mirrors {
             usage.blocks += u64::from(blocks);
             let is_heard = spaces.is_empty() || spaces.iter().any(|(heard, _)| *heard == mirror);
@@ -94,6 +97,7 @@ impl DiskShared {
         }
         usage.free = usage.free.saturating_sub(state.allocator.pending_count() as u64) + state.wb.frees() as u64;
         usage.free = usage.free.min(usage.blocks - usage.free_away);
+        usage.for_removals = if has_floor(config.snapshots_of(self.fs)) { floor_of(usage.blocks) } else { 0 };
         (state.usage, state.usage_until) = (usage, now + USAGE_AGE);
         Ok(usage)
     }

@@ -12,7 +12,7 @@
 use super::{BS, FREE_MAX, blocks_of};
 use crate::store::extent::{self, RESIDUE, Run};
 use crate::store::inode::{Body, Inode, MENDED};
-use crate::store::transaction::{Source, Transaction};
+use crate::store::transaction::{Duty, Source, Transaction};
 use crate::{FileSystem, Ino, Result};
 use bytes::Bytes;
 use sld::After;
@@ -96,6 +96,7 @@ impl FileSystem {
                 return Ok(true);
             }
             let mut tx = self.transaction();
+            tx.set_duty(Duty::Removal);
             let from = blocks_of(inode.size);
             self.cut(&mut tx, &mut inode, from, u64::MAX).await?;
             tx.commit().await?;

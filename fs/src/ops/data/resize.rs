@@ -7,7 +7,7 @@ use super::{Allocate, BS, CHUNK, FREE_MAX, Fill, RESERVE_CHUNK, Step, Terms, blo
 use crate::store::extent::{self, RESIDUE};
 use crate::store::format::FILE_SIZE_MAX;
 use crate::store::inode::{APPEND_ONLY, Body, IMMUTABLE};
-use crate::store::transaction::Source;
+use crate::store::transaction::{Duty, Source};
 use crate::{Attributes, FileSystem, FsError, Ino, Result};
 use bytes::Bytes;
 use cluster::BoxFuture;
@@ -59,6 +59,9 @@ impl FileSystem {
             inode.write(&mut tx, &after);
             tx.commit().await?;
             return Ok(Step::Done((inode.attributes(), true)));
+        }
+        if size < inode.size {
+            tx.set_duty(Duty::Removal);
         }
         inode.size = size;
         if let Body::Inline(bytes) = &inode.body {

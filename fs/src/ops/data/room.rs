@@ -16,7 +16,7 @@ impl FileSystem {
         }
         // Count as if all blocks that the file has were in this range.
         let wanted = wanted.saturating_sub(self.inode(ino).await?.blocks);
-        if wanted <= self.disk().usage().await?.free {
+        if wanted <= self.disk().usage().await?.available() {
             return Ok(true);
         }
         if self.disk().usage().await?.is_partial {

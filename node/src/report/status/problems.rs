@@ -145,8 +145,11 @@ fn of_filesystems(config: &Config, facts: &Facts, add: Add<'_>) {
         let what = format!("the mkfs of file system {} did not finish", fs.name);
         add("not_formatted", Level::Warning, what, format!("run 'pulsar mkfs {}' again", fs.name));
     }
-    for (name, _) in facts.space.iter().filter(|(_, space)| space.is_full()) {
+    for (name, space) in &facts.space {
         let has_snapshots = config.fs_named(name).is_some_and(|(fs, _)| config.snapshots_of(fs).shown().next().is_some());
+        if !space.is_full(has_snapshots) {
+            continue;
+        }
         let remove =
             if has_snapshots { format!("delete snapshots ('pulsar snapshot list {name}')") } else { "remove files".into() };
         let action = match config.fs_named(name).and_then(|(fs, _)| config.limit_of(fs)) {

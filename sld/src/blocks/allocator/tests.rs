@@ -242,3 +242,24 @@ fn directories_stay_in_few_mirrors() {
     let used: VecSet<u32> = (0..20).map(|_| allocator.alloc(Use::Meta, None, 1).unwrap().start.mirror.0).collect();
     assert_eq!((used, allocator.short(None)), ((1..=4).collect(), None));
 }
+
+#[test]
+fn only_removals_pass_the_floor() {
+    use crate::api::InWindow;
+    use crate::blocks::search::Goal;
+    let mut allocator = Allocator::default();
+    allocator.set_floor(true);
+    let load = allocator.leased(REGION, Use::Data, &[]);
+    assert!(allocator.loaded(REGION, load, 256, &[!0; 4]));
+    let (first, len) = (join(REGION, 0), |extent: Option<Extent>| extent.map(|extent| extent.len));
+    assert_eq!(allocator.clone().alloc_beside(Use::Data, first, first, 253), None);
+    assert_eq!(len(allocator.clone().alloc_in_window(InWindow::At(first), 256)), Some(252));
+    assert_eq!(len(allocator.alloc(Use::Data, None, 256)), Some(252));
+    assert!(allocator.alloc(Use::Data, None, 1).is_none() && allocator.is_spent(REGION) && !allocator.has_any());
+    let offers = |own: &mut Allocator| own.above_floor(Space::of(REGION_BLOCKS + 256, vec![256, 5])).offers;
+    assert_eq!(
+        [Goal::Blocks, Goal::Removal].map(|goal| allocator.for_goal(goal, offers)),
+        [vec![(1, 1)], vec![(0, 256), (1, 5)]]
+    );
+    assert_eq!(len(allocator.for_goal(Goal::Removal, |own| own.alloc(Use::Data, None, 9))), Some(4));
+}

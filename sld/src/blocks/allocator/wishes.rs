@@ -22,7 +22,8 @@ impl Allocator {
         let grows = use_ == Use::Data && near != inode;
         let before = self.stop_growing(grows.then_some((last, next)));
         let hosts = |id: RegionId, r: &Region| {
-            self.is_usable(id, r) && (r.use_ == use_ || r.use_ != Use::Scattered && r.free > REGION_BLOCKS / 2)
+            let suits = r.use_ == use_ || r.use_ != Use::Scattered && r.free > REGION_BLOCKS / 2;
+            suits && self.is_usable(id, r) && self.spare(r) >= count
         };
         let regions = self.regions.range((inode.mirror, 0)..=(inode.mirror, u32::MAX));
         let mut regions: Vec<_> = regions.filter(|(id, r)| hosts(**id, r)).collect();
@@ -59,7 +60,7 @@ impl Allocator {
             }
         };
         let region = self.regions.get(&id).filter(|r| self.is_usable(id, r))?;
-        let len = region.run(at, count.min(RUN_MAX - at % RUN_MAX));
+        let len = region.run(at, count.min(RUN_MAX - at % RUN_MAX).min(self.spare(region)));
         (len > 0).then(|| self.take(id, at, len))
     }
 }
