@@ -15,6 +15,7 @@ mod projects;
 mod shares;
 
 pub use crate::charges::{Amount, Demand, Who};
+pub use crate::store::shares::Recall;
 pub use ledger::{Account, Limit, Project};
 
 use crate::error::Result;

@@ -44,7 +44,7 @@ impl Node {
         let opened = open.get_or_try_init(async || {
             let host = self.host.clone();
             let fs = Arc::new(FileSystem::mount(Arc::new(self.sld.disk(id)), Arc::new(move || time(host.wall_ns()))).await?);
-            fs.on_recall(self.announcer(Notice::Recall(id)));
+            fs.on_recall(self.recaller(id));
             self.sld.disk(id).on_lack(self.announcer(Notice::Free(id)));
             self.spawn(prefetch(fs.clone(), id, self.cluster.view()));
             fs::Result::Ok(fs)

@@ -1,7 +1,9 @@
 //! Notices that concern a whole node. They travel as notices about tasks that no file system has.
 
 use crate::node::Node;
+use cluster::config::Level;
 use cluster::{FsId, NodeId};
+use fs::quota::Who;
 use sld::ObjectId;
 
 const FLUSH: ObjectId = ObjectId::Task(u32::MAX, 1);
@@ -10,6 +12,9 @@ const RESTARTING: u32 = u32::MAX - 1;
 const RECALL: u32 = u32::MAX - 3;
 /// An older node acknowledges this notice, and does nothing.
 const FREE: u32 = u32::MAX - 4;
+/// The recalls of single accounts have these three numbers in their top byte, and the file system below it.
+const ACCOUNTS: u32 = 0xf0;
+const FS_BITS: u32 = 24;
 
 /// A node's announcement to all others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +25,8 @@ pub enum Notice {
     Restarting(NodeId),
     /// Return your shares of the quotas of this file system.
     Recall(FsId),
+    /// Return your share of one account. An older node would acknowledge this, and keep its share.
+    RecallOne(FsId, Who),
     /// Free the removed files of this file system. The sender is about to refuse a call for lack of space or quota.
     Free(FsId),
 }
@@ -31,6 +38,10 @@ impl Notice {
             ObjectId::Task(RESTARTING, node) => Some(Notice::Restarting(NodeId(node))),
             ObjectId::Task(RECALL, fs) => Some(Notice::Recall(FsId(fs))),
             ObjectId::Task(FREE, fs) => Some(Notice::Free(FsId(fs))),
+            ObjectId::Task(number, id) => {
+                let who = [Who::Project, Who::User, Who::Group].get((number >> FS_BITS).checked_sub(ACCOUNTS)? as usize)?(id);
+                Some(Notice::RecallOne(FsId(number % (1 << FS_BITS)), who))
+            }
             _ => None,
         }
     }
@@ -40,8 +51,21 @@ impl Notice {
             Notice::Flush => FLUSH,
             Notice::Restarting(node) => ObjectId::Task(RESTARTING, node.0),
             Notice::Recall(fs) => ObjectId::Task(RECALL, fs.0),
+            Notice::RecallOne(fs, who) => {
+                let (class, id) = match who {
+                    Who::Project(id) => (0, id),
+                    Who::User(id) => (1, id),
+                    Who::Group(id) => (2, id),
+                };
+                ObjectId::Task((ACCOUNTS + class) << FS_BITS | fs.0, id)
+            }
             Notice::Free(fs) => ObjectId::Task(FREE, fs.0),
         }
+    }
+
+    /// The narrowest recall that all nodes of a level understand.
+    fn recall(level: Level, fs: FsId, only: Option<Who>) -> Notice {
+        only.filter(|_| level >= Level::HOLDS && fs.0 < 1 << FS_BITS).map_or(Notice::Recall(fs), |who| Notice::RecallOne(fs, who))
     }
 }
 
@@ -60,10 +84,20 @@ impl Node {
         })
     }
 
+    /// A function with which a file system recalls the shares of its quotas.
+    pub(crate) fn recaller(&self, fs: FsId) -> fs::quota::Recall {
+        let (notices, view) = (self.notices(), self.cluster.view());
+        Box::new(move |only| {
+            let (notices, notice) = (notices.clone(), Notice::recall(view.borrow().config.level, fs, only));
+            Box::pin(async move { notices.tell(notice.object()).await })
+        })
+    }
+
     pub(crate) async fn act_on(&self, notice: Notice) {
         match notice {
             Notice::Restarting(other) => self.cluster.expect_restart(other),
-            Notice::Recall(fs) => self.return_shares(fs).await,
+            Notice::Recall(fs) => self.return_shares(fs, None).await,
+            Notice::RecallOne(fs, who) => self.return_shares(fs, Some(who)).await,
             Notice::Free(fs) => self.free_for_others(fs).await,
             Notice::Flush => {
                 // If this node is also stopping, it cannot flush later. So it first waits until local programs have stopped writing.
@@ -71,5 +105,21 @@ impl Node {
                 self.write_back().await;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_new_nodes_get_narrow_recalls() {
+        let heard = |level, fs, who| Notice::of(Notice::recall(level, fs, Some(who)).object());
+        for who in [Who::Project(0), Who::User(u32::MAX), Who::Group(7)] {
+            assert_eq!(heard(Level::HOLDS, FsId(3), who), Some(Notice::RecallOne(FsId(3), who)));
+            assert_eq!(heard(Level::SNAPSHOTS, FsId(3), who), Some(Notice::Recall(FsId(3))));
+            assert_eq!(heard(Level::HOLDS, FsId(1 << FS_BITS), who), Some(Notice::Recall(FsId(1 << FS_BITS))));
+        }
+        assert_eq!([1, u32::MAX - 2].map(|number| Notice::of(ObjectId::Task(number, 1))), [None, None]);
     }
 }

@@ -214,9 +214,9 @@ impl Node {
     }
 
     /// Gives this node's shares back, because another node needs them.
-    pub(crate) async fn return_shares(&self, id: FsId) {
+    pub(crate) async fn return_shares(&self, id: FsId, only: Option<Who>) {
         let Some(fs) = self.open.lock().get(&id).and_then(|fs| fs.get().cloned()) else { return };
-        if let Err(error) = fs.return_shares().await {
+        if let Err(error) = fs.return_shares(only).await {
             tracing::warn!(%error, "cannot return this node's shares of the quotas");
         }
     }

@@ -7,10 +7,10 @@ use crate::charges::{Amount, Demand, Transfer, Who};
 use crate::error::{FsError, Result};
 use crate::ops::FileSystem;
 use crate::planted::{self, Bug};
-use crate::store::shares::{Unsettled, add_recent};
+use crate::store::shares::{Recall, Unsettled, add_recent};
 use cluster::BoxFuture;
 use cluster::config::Life;
-use sld::{DiskError, FlushTarget, Mode, Recall};
+use sld::{DiskError, FlushTarget, Mode};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -81,14 +81,14 @@ impl FileSystem {
     /// Makes all nodes settle their changes and return their shares.
     pub fn recall_shares(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            self.recall_from_others().await;
-            self.return_shares().await
+            self.recall_from_others(None).await;
+            self.return_shares(None).await
         })
     }
 
-    async fn recall_from_others(&self) {
+    async fn recall_from_others(&self, only: Option<Who>) {
         if let Some(recall) = self.shares.recall.get() {
-            recall().await;
+            recall(only).await;
         }
     }
 
@@ -116,7 +116,10 @@ impl FileSystem {
                 let _ = tokio::time::timeout(FREEING_ELSEWHERE, self.disk().recall_frees()).await;
                 has_freed = true;
             }
-            self.recall_from_others().await;
+            // A recall of all accounts would cost each other user a durable write, as long as this one keeps trying.
+            for who in accounts {
+                self.recall_from_others(Some(who)).await;
+            }
             recalls += 1;
         }
     }
@@ -203,21 +206,26 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Ends all spending, and returns the accounts that this node knows.
-    fn drop_terms(&self) -> Vec<Who> {
-        let mut state = self.shares.state.lock();
-        state.follow(self.disk().life()).accounts.values_mut().for_each(|local| local.terms = None);
-        state.accounts.keys().copied().collect()
+    /// Ends the spending of one account, or of all. Returns those that this node knows.
+    fn drop_terms(&self, only: Option<Who>) -> Vec<Who> {
+        let (mut state, mut known) = (self.shares.state.lock(), Vec::new());
+        for (who, local) in &mut state.follow(self.disk().life()).accounts {
+            if only.is_none_or(|only| only == *who) {
+                local.terms = None;
+                known.push(*who);
+            }
+        }
+        known
     }
 
-    /// Settles this node's changes, and returns its shares.
-    pub fn return_shares(&self) -> BoxFuture<'_, Result<()>> {
+    /// Settles this node's changes of one account, or of all, and returns their shares.
+    pub fn return_shares(&self, only: Option<Who>) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             // Another node may wait for the room of the files that this one has removed.
             let _ = tokio::time::timeout(FREEING, self.free_removed()).await;
             let _turn = self.shares.turn.lock().await;
             // A count that has recalled the shares would add the unsettled changes twice.
-            self.settle_accounts(self.drop_terms()).await.inspect_err(|_| self.shares.state.lock().is_lax = true)
+            self.settle_accounts(self.drop_terms(only)).await.inspect_err(|_| self.shares.state.lock().is_lax = true)
         })
     }
 
@@ -239,7 +247,7 @@ impl FileSystem {
                 Some(last) if !must_close && last.elapsed() < IDLE => return self.settle_accounts(changed).await,
                 Some(_) => {}
             }
-            self.settle_accounts(self.drop_terms()).await?;
+            self.settle_accounts(self.drop_terms(None)).await?;
             // The accounts now say what programs have done, and a crash must not undo either.
             let _ = self.disk().flush_quietly(&[FlushTarget::All]).await;
             let mut ledger = Ledger::open(self, Mode::Exclusive).await?;

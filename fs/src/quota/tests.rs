@@ -34,12 +34,12 @@ impl Nodes {
 
     fn start(&self, like: &Fs, life: Life) -> Arc<Fs> {
         let (fs, all, recalls) = (like.on(like.memory().of(life)), Arc::downgrade(&self.all), self.recalls.clone());
-        fs.on_recall(Box::new(move || {
+        fs.on_recall(Box::new(move |only| {
             *recalls.lock() += 1;
             let all = Weak::upgrade(&all).unwrap().lock().clone();
             Box::pin(async move {
                 for other in all.iter().filter(|other| other.disk().life() != life) {
-                    other.return_shares().await.unwrap();
+                    other.return_shares(only).await.unwrap();
                 }
             })
         }));
@@ -240,6 +240,21 @@ async fn refused_nodes_recall_once_a_second() {
     nodes.limit(Who::User(1), Some(150), None).await;
     assert_eq!(fill(&nodes.get(1), ino).await, Err(FsError::OverQuota));
     assert_eq!(nodes.truth().await[&Who::User(1)].blocks, 150);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_account_recalls_no_other() {
+    let nodes = Nodes::new(2, 1024).await;
+    let (full, other) = (nodes.get(0), nodes.get(1));
+    nodes.limit(Who::User(Who::EVERY), Some(50), None).await;
+    let calm = file(&other, 2, other.root(), "calm").await.unwrap();
+    file(&other, 1, other.root(), "takes a share").await.unwrap();
+    assert_eq!(fill(&full, file(&full, 1, full.root(), "full").await.unwrap()).await, Err(FsError::OverQuota));
+    assert_eq!(nodes.truth().await[&Who::User(1)].blocks, 50);
+    other.memory().record();
+    append(&other, calm, 2).await.unwrap();
+    let ledger = Ino(other.disk().snapshots().ledger.unwrap()).object();
+    assert!(other.memory().recorded().iter().flat_map(|op| &op.writes).all(|write| write.object != ledger));
 }
 
 #[tokio::test(start_paused = true)]

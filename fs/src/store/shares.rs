@@ -6,9 +6,9 @@
 
 use crate::charges::{Amount, Demand, Transfer, Who};
 use crate::error::{FsError, Result};
+use cluster::BoxFuture;
 use cluster::config::{Cut, Life};
 use parking_lot::Mutex;
-use sld::Recall;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -16,6 +16,9 @@ use tokio::time::Instant;
 
 /// How long a refusal stays true.
 const REFUSAL: Duration = Duration::from_secs(1);
+
+/// Makes all other nodes return their shares of one account, or of all, and waits for that.
+pub type Recall = Box<dyn Fn(Option<Who>) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// The changes of an account that the ledger lacks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
