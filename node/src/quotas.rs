@@ -6,7 +6,7 @@
 //!
 //! Excludes: the accounts and the shares (`fs::quota`).
 
-use crate::failure::{Context, Failure, Outcome, bail};
+use crate::failure::{Context, Outcome, bail};
 use crate::node::{Answers, Node, in_full, tell};
 use crate::report::answer::Answer;
 use crate::report::quotas::{NewLimit, QuotaList, QuotaOrder, QuotaStatus, Subject};
@@ -23,7 +23,7 @@ use std::time::Duration;
 
 /// The interval between two looks at the free space during a count.
 const LOOK: Duration = Duration::from_secs(1);
-/// A count gives way if less than this part of the space is free, because its snapshot could make removals fail.
+/// A count gives way if less than this part of the space is available, because its snapshot could make overwrites and removals fail.
 const COUNT_NEEDS: u64 = 200;
 
 /// The account of an owner. `None` for a directory that has none.
@@ -65,12 +65,17 @@ async fn status_of(fs: &FileSystem, who: Who, account: &Account) -> Option<Quota
     Some(QuotaStatus { subject, path, used_bytes: blocks * BLOCK, limit_bytes, files, limit_files: limit.files })
 }
 
-async fn until_full(fs: &FileSystem) {
+async fn require_room_to_count(fs: &FileSystem) -> Outcome<()> {
+    if fs.disk().usage().await.is_ok_and(|usage| usage.available() < usage.blocks / COUNT_NEEDS) {
+        bail!("the count of the quotas needs 0.5 % of free space; remove some files");
+    }
+    Ok(())
+}
+
+async fn until_full(fs: &FileSystem) -> Outcome<()> {
     loop {
         tokio::time::sleep(LOOK).await;
-        if fs.disk().usage().await.is_ok_and(|usage| usage.free < usage.blocks / COUNT_NEEDS) {
-            return;
-        }
+        require_room_to_count(fs).await?;
     }
 }
 
@@ -136,12 +141,11 @@ impl Node {
         match order {
             QuotaOrder::Set { subject, bytes, files } => {
                 if self.config().snapshots_of(id).ledger.is_none() {
-                    let first = self.cut_for_count(id, Some(fs.make_ledger().await.context(what)?)).await?;
-                    // Under a snapshot, the marking would copy each inode.
-                    self.delete_snapshots(id, [first.number].into()).await?;
+                    require_room_to_count(fs).await?;
+                    self.cut_for_count(id, Some(fs.make_ledger().await.context(what)?)).await?;
                 }
-                // A new project may lie in one whose marking a crash has interrupted.
-                fs.for_purpose(Purpose::Upkeep).mark_projects(progress).await.context(what)?;
+                // A new project may lie in one whose marking a crash has interrupted. And a count that fails now leaves no border.
+                self.complete_accounts(id, fs, progress).await?;
                 let who = match (who_is(fs, subject).await?, subject) {
                     (None, Subject::Directory(dir)) => Who::Project(fs.add_project(Ino(dir)).await.context(what)?),
                     (who, _) => who.unwrap_or(Who::Project(0)),
@@ -152,10 +156,14 @@ impl Node {
             QuotaOrder::Remove(subject) => match who_is(fs, subject).await? {
                 None => bail!("the directory has no quota of its own; see 'pulsar quota list'"),
                 Some(Who::Project(project @ 1..)) => {
-                    fs.for_purpose(Purpose::Upkeep).mark_projects(progress).await.context(what)?;
+                    self.mark_projects(id, fs, progress).await?;
                     fs.dissolve_project(project).await.context(what)?;
                     fs.recall_shares().await.context(what)?;
-                    self.complete_accounts(id, fs, progress).await?;
+                    self.mark_projects(id, fs, progress).await?;
+                    // A full file system must get rid of a quota too. The upkeep counts when there is room.
+                    if require_room_to_count(fs).await.is_ok() {
+                        self.complete_accounts(id, fs, progress).await?;
+                    }
                 }
                 Some(who) => fs.change_limit(who, &|_| None).await.context(what)?,
             },
@@ -177,21 +185,21 @@ impl Node {
 
     /// Ends all markings, and counts if the ledger calls for it. The caller holds the token of [`Task::Quotas`].
     pub(crate) async fn complete_accounts(self: &Arc<Self>, id: FsId, fs: &FileSystem, progress: Progress<'_>) -> Outcome<()> {
-        let counted = async {
-            fs.for_purpose(Purpose::Upkeep)
-                .mark_projects(progress)
-                .await
-                .context(|| "cannot mark the files of a quota".into())?;
-            tokio::select! {
-                biased;
-                counted = self.count(id, fs, progress) => counted,
-                () = until_full(fs) => Err(Failure::new("the count of the quotas needs 0.5 % of free space; remove some files")),
-            }
-        };
-        let counted = counted.await;
+        self.mark_projects(id, fs, progress).await?;
+        let counted = self.count(id, fs, progress).await;
+        self.delete_counts(id).await.and(counted)
+    }
+
+    /// Ends all markings. That takes no space, unless the snapshot of an earlier count is left.
+    async fn mark_projects(&self, id: FsId, fs: &FileSystem, progress: Progress<'_>) -> Outcome<()> {
+        self.delete_counts(id).await?;
+        fs.for_purpose(Purpose::Upkeep).mark_projects(progress).await.context(|| "cannot mark the files of a quota".into())
+    }
+
+    async fn delete_counts(&self, id: FsId) -> Outcome<()> {
         let config = self.config();
         let hidden = config.snapshots_of(id).all.iter().filter(|snapshot| matches!(snapshot.title.origin, Origin::Count(_)));
-        self.delete_snapshots(id, hidden.map(|snapshot| snapshot.number).collect()).await.and(counted)
+        self.delete_snapshots(id, hidden.map(|snapshot| snapshot.number).collect()).await
     }
 
     async fn count(self: &Arc<Self>, id: FsId, fs: &FileSystem, progress: Progress<'_>) -> Outcome<()> {
@@ -200,8 +208,16 @@ impl Node {
         if !slots.iter().any(|slot| before.has_ended(*slot)) {
             return Ok(());
         }
-        let snapshot = self.cut_for_count(id, None).await?;
-        fs.count(&snapshot, &slots, &|life| before.has_ended(life), progress).await.context(what)
+        require_room_to_count(fs).await?;
+        let counted = async {
+            let snapshot = self.cut_for_count(id, None).await?;
+            fs.count(&snapshot, &slots, &|life| before.has_ended(life), progress).await.context(what)
+        };
+        tokio::select! {
+            biased;
+            counted = counted => counted,
+            full = until_full(fs) => full,
+        }
     }
 
     /// Settles this node's changes for good, so that the end of this daemon calls for no count.
