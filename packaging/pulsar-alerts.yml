@@ -142,6 +142,16 @@ groups:
           summary: File system {{ $labels.fs }} is more than 90 % full.
           description: Remove files, or add space.
 
+      - alert: PulsarQuotaAlmostFull
+        expr: >
+          max by (cluster, fs, kind, id) (pulsar_quota_used_bytes / pulsar_quota_limit_bytes) > 0.9
+          or max by (cluster, fs, kind, id) (pulsar_quota_used_files / pulsar_quota_limit_files) > 0.9
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: In file system {{ $labels.fs }}, {{ $labels.kind }} {{ $labels.id }} uses more than 90 % of its quota.
+          description: Run 'pulsar quota list {{ $labels.fs }}'. Remove files, or raise the limit with 'pulsar quota set'.
+
       - alert: PulsarSlowDisks
         expr: histogram_quantile(0.99, rate(pulsar_op_duration_seconds_bucket{layer="disks"}[5m])) > 1
         for: 15m

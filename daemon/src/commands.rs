@@ -7,6 +7,7 @@ use crate::mounts::Mounts;
 use crate::timeouts;
 use cluster::{BoxFuture, DiskId};
 use consensus::shell::state::TOKEN_LIFETIME;
+use linux::socket::Peer;
 use node::admin::{How, Space};
 use node::failure::{Failure, Outcome, bail};
 use node::report::answer::Answer;
@@ -40,7 +41,7 @@ pub(crate) struct Commands {
 }
 
 impl Handler for Commands {
-    fn handle(self: Arc<Self>, request: Request, fd: Option<OwnedFd>, answers: Answers) -> BoxFuture<'static, ()> {
+    fn handle(self: Arc<Self>, request: Request, _: Peer, fd: Option<OwnedFd>, answers: Answers) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let answer = self.answer(request, fd, &answers).await.unwrap_or_else(|e| Answer::error(e.message));
             let _ = answers.send(answer).await;

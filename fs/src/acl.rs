@@ -83,6 +83,21 @@ impl Acl {
         if right { Ok(Some(Acl { entries })) } else { Err(BAD) }
     }
 
+    /// The list that grants the same as a mode.
+    pub fn of_mode(mode: u32) -> Acl {
+        Acl { entries: [USER_OBJ, GROUP_OBJ, OTHER].map(|tag| Entry { tag, perm: 0, id: NO_ID }).into() }.with_mode(mode)
+    }
+
+    /// The permissions of a user with some groups, on a file with this owner and group. Each bit holds for itself.
+    pub fn grants(&self, (owner, group): (u32, u32), uid: u32, groups: &[u32]) -> u16 {
+        let of =
+            |applies: &dyn Fn(&Entry) -> bool| self.entries.iter().filter(|e| applies(e)).map(|e| e.perm).reduce(|a, b| a | b);
+        let of_groups = || of(&|e| e.tag == GROUP_OBJ && groups.contains(&group) || e.tag == GROUP && groups.contains(&e.id));
+        let mask = of(&|e| e.tag == MASK).unwrap_or(7);
+        let masked = of(&|e| e.tag == USER && e.id == uid).or_else(of_groups).map(|perm| perm & mask);
+        of(&|e| e.tag == USER_OBJ && uid == owner).or(masked).or_else(|| of(&|e| e.tag == OTHER)).unwrap_or(0)
+    }
+
     /// Encodes the list.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = VERSION.to_le_bytes().to_vec();
@@ -171,6 +186,14 @@ mod tests {
         disordered.swap(0, 1);
         assert!(Acl::decode(&acl(&disordered)).is_err());
         assert!(Acl::decode(&acl(&[(USER_OBJ, 8, NO_ID), (GROUP_OBJ, 5, NO_ID), (OTHER, 4, NO_ID)])).is_err());
+    }
+
+    #[test]
+    fn the_first_matching_class_decides() {
+        let list = Acl::decode(&acl(FULL)).unwrap().unwrap();
+        let askers = [(1, &[][..]), (1000, &[2]), (3, &[2]), (3, &[2, 50]), (3, &[9])];
+        assert_eq!(askers.map(|(uid, groups)| list.grants((1, 2), uid, groups)), [7, 6, 4, 6, 4]);
+        assert_eq!(askers.map(|(uid, groups)| Acl::of_mode(0o40_105).grants((1, 2), uid, groups)), [1, 0, 0, 0, 5]);
     }
 
     #[test]

@@ -35,7 +35,8 @@ impl FileSystem {
         self.disk().snapshots().ledger.is_some()
     }
 
-    /// All accounts, each with the limit that applies to it. The caller should recall the shares first, or recent changes are missing.
+    /// All accounts, each with the limit that applies to it. The recent changes of other nodes are missing, unless the caller has
+    /// recalled the shares.
     pub fn accounts(&self) -> BoxFuture<'_, Result<Vec<(Who, Account)>>> {
         Box::pin(async move {
             if !self.has_quotas() {
@@ -45,6 +46,7 @@ impl FileSystem {
             let mut all = ledger.accounts().await?;
             for (who, account) in &mut all {
                 account.limit = Some(ledger.limit_of(*who, account).await?);
+                account.used = account.used + self.shares.unsettled(*who);
             }
             Ok(all)
         })

@@ -1,6 +1,8 @@
-//! Passes descriptors through Unix sockets, and handles socket paths longer than the kernel's limit.
+//! Passes descriptors through Unix sockets, identifies their peers, and handles socket paths longer than the kernel's limit.
 
-use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
+use nix::errno::Errno;
+use nix::libc;
+use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, getsockopt, recvmsg, sendmsg, sockopt};
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -29,6 +31,37 @@ pub fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<(usize, Vec<O
     Ok((message.bytes, fds))
 }
 
+/// The user at the other end of a socket, when it connected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Peer {
+    /// The effective user.
+    pub uid: u32,
+    /// The supplementary groups, and then the effective one.
+    pub groups: Vec<u32>,
+}
+
+impl Peer {
+    /// Asks the kernel.
+    pub fn of(socket: impl AsFd) -> io::Result<Peer> {
+        let (credentials, mut groups) = (getsockopt(&socket, sockopt::PeerCredentials)?, Vec::<u32>::new());
+        loop {
+            let (fd, mut bytes) = (socket.as_fd().as_raw_fd(), size_of_val(&groups[..]) as libc::socklen_t);
+            // SAFETY: the kernel writes at most `bytes` into the buffer, which has that size.
+            let result = unsafe {
+                libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_PEERGROUPS, groups.as_mut_ptr().cast(), &raw mut bytes)
+            };
+            match Errno::result(result) {
+                // The kernel has told the size, and the groups of a connection never change.
+                Err(Errno::ERANGE) if groups.is_empty() => groups.resize(bytes as usize / size_of::<u32>(), 0),
+                Err(error) => return Err(error.into()),
+                Ok(_) => break,
+            }
+        }
+        groups.push(credentials.gid());
+        Ok(Peer { uid: credentials.uid(), groups })
+    }
+}
+
 /// The longest path that fits into a socket address.
 const SOCKET_PATH_MAX: usize = 107;
 
@@ -41,7 +74,7 @@ pub fn short_path(path: &Path) -> io::Result<(PathBuf, Option<File>)> {
     let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
         return Ok((path.to_path_buf(), None));
     };
-    let dir = OpenOptions::new().read(true).custom_flags(nix::libc::O_PATH | nix::libc::O_DIRECTORY).open(dir)?;
+    let dir = OpenOptions::new().read(true).custom_flags(libc::O_PATH | libc::O_DIRECTORY).open(dir)?;
     let short = Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(name);
     Ok((short, Some(dir)))
 }
@@ -51,6 +84,13 @@ mod tests {
     use super::*;
     use std::io::{Read, Write};
     use std::os::unix::net::UnixStream;
+
+    #[test]
+    fn a_socket_tells_its_peer() {
+        use nix::unistd::{getegid, geteuid, getgroups};
+        let groups = getgroups().unwrap().into_iter().chain([getegid()]).map(u32::from).collect();
+        assert_eq!(Peer::of(UnixStream::pair().unwrap().0).unwrap(), Peer { uid: geteuid().as_raw(), groups });
+    }
 
     #[test]
     fn a_socket_passes_a_descriptor() {

@@ -43,6 +43,7 @@ pub use loss_record::RECORD_FILE;
 pub use node::{Answers, Deciders, Node, in_full, time};
 pub use notice::Notice;
 pub use peers::ServicesAnswerer;
+pub use quotas::Accounts;
 pub use shutdown::Written;
 pub use snapshots::holds::SnapshotHold;
 pub use snapshots::schedule::{Periods, name_at};

@@ -6,6 +6,10 @@
 //!
 //! Excludes: the accounts and the shares (`fs::quota`).
 
+mod accounts;
+
+pub use accounts::Accounts;
+
 use crate::failure::{Context, Outcome, bail};
 use crate::node::{Answers, Node, in_full, tell};
 use crate::report::answer::Answer;
@@ -101,7 +105,8 @@ impl Node {
         }
     }
 
-    async fn list_quotas(&self, fs: &FileSystem, only: Option<Subject>) -> Outcome<QuotaList> {
+    /// The accounts with the newest changes of all nodes.
+    pub(crate) async fn list_quotas(&self, fs: &FileSystem, only: Option<Subject>) -> Outcome<QuotaList> {
         let what = || "cannot read the accounts".to_owned();
         let mut list = QuotaList { schema_version: SCHEMA_VERSION, ..QuotaList::default() };
         if !fs.has_quotas() {

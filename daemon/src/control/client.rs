@@ -142,7 +142,7 @@ fn converse(socket: &Path, request: Request, mut fd: Option<OwnedFd>, answers: &
         |socket: &Path| linux::socket::short_path(socket).and_then(|(short, _dir)| UnixStream::connect(short)).map_err(no_daemon);
     let public = public_socket(socket);
     let stream = match connect(socket) {
-        Err(NoAnswer::NotAllowed(_)) if request == Request::Status && public.exists() => connect(&public),
+        Err(NoAnswer::NotAllowed(_)) if request.is_public() && public.exists() => connect(&public),
         other => other,
     }?;
     let mut line = serde_json::to_vec(&RequestLine::new(request)).map_err(|e| NoAnswer::Broken(e.to_string()))?;

@@ -5,7 +5,7 @@
 //! Invariants: a request has at most [`REQUEST_BYTES_MAX`]. Only root and the daemon's own user get an answer. A client never
 //! waits longer than its timeout, whatever the daemon does.
 //!
-//! A second, public socket gives the status to all users. They cannot use up the connections of the first one.
+//! A second, public socket gives all users the status and their own quotas. They cannot use up the connections of the first one.
 
 pub mod client;
 pub mod server;
@@ -245,6 +245,13 @@ pub enum Request {
     Stop,
     /// Compare snapshots, send them, or replicate them.
     Transfer(crate::transfer::Order),
+}
+
+impl Request {
+    /// Whether the public socket answers it.
+    fn is_public(&self) -> bool {
+        matches!(self, Request::Status | Request::Quotas(_, QuotaOrder::List(_)))
+    }
 }
 
 /// A file system to create.

@@ -3,6 +3,7 @@
 use super::{AnswerLine, REQUEST_BYTES_MAX, Request, RequestLine, public_socket};
 use crate::lobby::{Lobby, Ticket};
 use cluster::BoxFuture;
+use linux::socket::Peer;
 use node::Answers;
 use node::failure::{Context, Outcome, bail};
 use node::report::answer::Answer;
@@ -27,7 +28,7 @@ const ANSWERS_QUEUED_MAX: usize = 64;
 pub trait Handler: Send + Sync + 'static {
     /// Answers a request. [`Answer::is_last`] must hold for the last answer that it sends. The future is dropped when the
     /// client disconnects, so work that must not stop halfway needs a task of its own.
-    fn handle(self: Arc<Self>, request: Request, fd: Option<OwnedFd>, answers: Answers) -> BoxFuture<'static, ()>;
+    fn handle(self: Arc<Self>, request: Request, peer: Peer, fd: Option<OwnedFd>, answers: Answers) -> BoxFuture<'static, ()>;
 }
 
 /// A listening control socket. It is removed when this is dropped.
@@ -102,8 +103,12 @@ async fn serve(mut stream: UnixStream, mut ticket: Ticket, public: bool, handler
         }
         Ok(Err(_)) | Err(_) => return,
     };
+    let peer = match Peer::of(&stream) {
+        Ok(peer) => peer,
+        Err(e) => return tracing::warn!("cannot identify a client of the control socket: {e}"),
+    };
     let (sender, mut receiver) = mpsc::channel(ANSWERS_QUEUED_MAX);
-    let mut work = handler.handle(request, fd, sender);
+    let mut work = handler.handle(request, peer, fd, sender);
     let mut working = true;
     loop {
         tokio::select! {
@@ -183,7 +188,7 @@ mod tests {
     struct Echo;
 
     impl Handler for Echo {
-        fn handle(self: Arc<Self>, request: Request, fd: Option<OwnedFd>, answers: Answers) -> BoxFuture<'static, ()> {
+        fn handle(self: Arc<Self>, request: Request, _: Peer, fd: Option<OwnedFd>, answers: Answers) -> BoxFuture<'static, ()> {
             Box::pin(async move {
                 match request {
                     Request::Sync => std::future::pending().await,

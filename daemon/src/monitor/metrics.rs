@@ -1,6 +1,8 @@
 //! Renders the status and the counters in the text format of Prometheus. An unknown value has no sample.
 
+use super::quotas::Fullest;
 use node::report::answer::Work;
+use node::report::quotas::Subject;
 use node::report::replicas::ReplicaState;
 use node::report::status::{CopyState, DiskState, Level, ServiceState, Standing, Status};
 use std::collections::BTreeMap;
@@ -161,6 +163,29 @@ fn of_sites(out: &mut Metrics, labels @ [cluster, fs]: [(&str, &str); 2], summar
             );
         }
     }
+}
+
+pub(super) fn of_quotas(cluster: &str, quotas: &Fullest) -> String {
+    let mut out = Metrics::default();
+    for (fs, account) in quotas.iter().flat_map(|(fs, accounts)| accounts.iter().map(move |account| (fs, account))) {
+        let (kind, id) = match account.subject {
+            Subject::Root => ("directory", "/".into()),
+            Subject::Directory(inode) => ("directory", inode.to_string()),
+            Subject::User(Some(uid)) => ("user", uid.to_string()),
+            Subject::Group(Some(gid)) => ("group", gid.to_string()),
+            Subject::User(None) | Subject::Group(None) => continue,
+        };
+        let labels = [("cluster", cluster), ("fs", fs), ("kind", kind), ("id", &id)];
+        if let Some(limit) = account.limit_bytes {
+            out.gauge("quota_used_bytes", "The space that the account uses.", &labels, account.used_bytes);
+            out.gauge("quota_limit_bytes", "The limit on that space.", &labels, limit);
+        }
+        if let Some(limit) = account.limit_files {
+            out.gauge("quota_used_files", "The files that the account has.", &labels, account.files);
+            out.gauge("quota_limit_files", "The limit on these files.", &labels, limit);
+        }
+    }
+    out.0.into_values().collect()
 }
 
 fn of_node(out: &mut Metrics, status: &Status, work: &Work) {

@@ -1,12 +1,13 @@
-//! Serves the public reports of a node: the status page, `/metrics`, and `pulsar status` for ordinary users.
+//! Serves the public reports of a node: the status page, `/metrics`, and `pulsar status` and `quota list` for ordinary users.
 //!
 //! Invariants:
-//! - No request changes anything, and no answer contains the name of a user's file.
+//! - No request changes anything, and no answer contains the name of a file that its reader could not find.
 //! - All readers share one snapshot, so their number does not change the load on the cluster.
 //! - The daemon also runs if it cannot listen.
 
 mod http;
 mod metrics;
+mod quotas;
 
 use crate::address;
 use crate::commands::Commands;
@@ -15,10 +16,13 @@ use crate::control::server::{Handler, Server};
 use crate::rates::Report;
 use crate::settings::{HTTP_PORTS, Http, Settings};
 use cluster::{BoxFuture, Instant};
+use linux::socket::Peer;
 use node::report::answer::{Answer, TaskAction, TaskReport, Work};
 use node::report::events::{Event, Kind};
+use node::report::quotas::QuotaOrder;
 use node::report::status::Status;
 use node::{Answers, Node};
+use quotas::{Fullest, Quotas};
 use serde::Serialize;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -52,15 +56,24 @@ struct Snapshot {
     taken: Instant,
 }
 
+/// The data of the status page.
+#[derive(Serialize)]
+struct Page<'a> {
+    #[serde(flatten)]
+    snapshot: &'a Snapshot,
+    quotas: Fullest,
+}
+
 struct Monitor {
     commands: Arc<Commands>,
     last: Mutex<Option<Arc<Snapshot>>>,
+    quotas: Quotas,
 }
 
 /// Serves readers until the node stops.
 pub(super) fn start(commands: &Arc<Commands>, settings: &Settings) {
     let node = &commands.node;
-    let monitor = Arc::new(Monitor { commands: commands.clone(), last: Mutex::default() });
+    let monitor = Arc::new(Monitor { commands: commands.clone(), last: Mutex::default(), quotas: Quotas::default() });
     match Server::bind_public(&settings.control) {
         Ok(server) => {
             let monitor = monitor.clone();
@@ -137,16 +150,29 @@ impl Monitor {
         last.insert(Arc::new(snapshot)).clone()
     }
 
+    /// `pulsar status` does not wait for the quotas, so they are no part of the snapshot.
+    async fn with_quotas(&self) -> (Arc<Snapshot>, Fullest) {
+        let (snapshot, quotas) = tokio::join!(self.snapshot(), self.quotas.fullest(&self.commands.node));
+        let quotas = if snapshot.status.current { quotas } else { Fullest::new() };
+        (snapshot, quotas)
+    }
+
     /// The media type and the contents at a path.
     async fn get(&self, path: &str) -> Option<(&'static str, String)> {
         Some(match path {
             "/" => ("text/html", include_str!("page.html").into()),
             "/page.css" => ("text/css", include_str!("page.css").into()),
             "/page.js" => ("text/javascript", include_str!("page.js").into()),
-            "/page.json" => ("application/json", serde_json::to_string(&*self.snapshot().await).ok()?),
+            "/page.json" => {
+                let (snapshot, quotas) = self.with_quotas().await;
+                ("application/json", serde_json::to_string(&Page { snapshot: &snapshot, quotas }).ok()?)
+            }
             "/metrics" => {
-                let snapshot = self.snapshot().await;
-                ("text/plain; version=0.0.4", metrics::render(&snapshot.status, &snapshot.work))
+                let (snapshot, quotas) = self.with_quotas().await;
+                (
+                    "text/plain; version=0.0.4",
+                    metrics::render(&snapshot.status, &snapshot.work) + &metrics::of_quotas(&snapshot.status.cluster, &quotas),
+                )
             }
             _ => return None,
         })
@@ -154,10 +180,14 @@ impl Monitor {
 }
 
 impl Handler for Monitor {
-    fn handle(self: Arc<Self>, request: Request, _: Option<OwnedFd>, answers: Answers) -> BoxFuture<'static, ()> {
+    fn handle(self: Arc<Self>, request: Request, peer: Peer, _: Option<OwnedFd>, answers: Answers) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let answer = match request {
                 Request::Status => Answer::Status(Box::new(self.snapshot().await.status.clone())),
+                Request::Quotas(fs, QuotaOrder::List(only)) => {
+                    let list = self.quotas.of_user(&self.commands.node, &self.commands.mounts.list(), &peer, &fs, only).await;
+                    list.map_or_else(|failure| Answer::error(failure.message), Answer::Quotas)
+                }
                 _ => Answer::error("this command needs root; try with sudo"),
             };
             let _ = answers.send(answer).await;

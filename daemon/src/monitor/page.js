@@ -4,6 +4,8 @@ const REFRESH_MS = 2000;
 const TIMEOUT_MS = 5000;
 const SLOW_MS = 100;
 const WORK_ROWS = 8;
+const QUOTA_ROWS = 5;
+const QUOTA_WARNING = 0.9;
 const CAUSES = {
   tokens: "Nodes wait for each other. Give each node its own files and directories if you can.",
   disks: "The disks of this node are slow or busy.",
@@ -137,6 +139,20 @@ const eventRow = ({ time_ms, bad, text }) => [
   bad ? state("warning", text) : text,
 ];
 
+function quotaRow(fs, { subject, used_bytes, limit_bytes, files, limit_files }) {
+  const who = subject === "root" ? "directory /" : Object.entries(subject)[0].join(" ").replace("directory", "directory with inode");
+  const part = Math.max(limit_bytes ? used_bytes / limit_bytes : 0, limit_files ? files / limit_files : 0);
+  const count = limit_files ? bar(files, limit_files, `${files} of ${limit_files}`) : `${files}`;
+  const fullness = state(part > QUOTA_WARNING ? "warning" : "ok", `${Math.floor(100 * part)} %`);
+  return [fs, who, fullness, limit_bytes ? space(used_bytes, limit_bytes) : size(used_bytes), count];
+}
+
+function fullest(quotas) {
+  const rows = Object.entries(quotas).flatMap(([fs, all]) => all.slice(0, QUOTA_ROWS).map((account) => quotaRow(fs, account)));
+  const hint = paragraph(withCommands("These accounts are nearest to their limits. 'pulsar quota list' shows all, with their names."));
+  return rows.length ? [...table(["File system", "Account", "Full", "Space", "Files"], rows), hint] : [];
+}
+
 function verdict(rows, seconds) {
   const slow = rows.filter((row) => (row.per_s ? row.p99_ms : row.at_once * seconds * 1000) >= SLOW_MS);
   const call = slow.find((row) => row.layer === "files");
@@ -160,7 +176,7 @@ function work({ work, waits, seconds }) {
   ];
 }
 
-function draw({ status, rates, tasks, events }) {
+function draw({ status, rates, tasks, events, quotas }) {
   document.title = `${status.problems.length ? `(${status.problems.length}) ` : ""}${status.cluster} · Pulsar`;
   const hasLabels = status.nodes.some((node) => Object.keys(node.labels).length);
   const nodeHeads = ["Node", "State", "Address", "Role", hasLabels ? "Labels" : ""];
@@ -173,6 +189,7 @@ function draw({ status, rates, tasks, events }) {
     services: table(["Service", "Kind", "State", "Node", "Group", "Addresses", "Starts", "Detail"], status.services.map(serviceRow)),
     nodes: table(nodeHeads, status.nodes.map((node) => nodeRow(node, status.current))),
     filesystems: table(["Name", "Copies", "Used", "Snapshots", "Other sites"], status.filesystems.map(fsRow)),
+    quotas: fullest(quotas),
     disks: table(["Disk", "Node", "State", "Errors", "Allocated", "Path"], status.disks.map((d) => diskRow(d, status.current))),
     work: work(rates),
     events: table(["Time", "Event"], events.map(eventRow)),

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// The owner of a quota.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Subject {
     /// The whole file system.
@@ -87,4 +87,13 @@ pub struct QuotaStatus {
     pub files: u64,
     /// The limit on that number.
     pub limit_files: Option<u64>,
+}
+
+impl QuotaStatus {
+    /// The use of space and of files, each as a part of its limit. The limit for every user or group has no use of its own.
+    pub fn fullness(&self) -> [Option<f64>; 2] {
+        let has_use = !matches!(self.subject, Subject::User(None) | Subject::Group(None));
+        let part = |(used, limit): (u64, Option<u64>)| Some(used as f64 / limit.filter(|_| has_use)?.max(1) as f64);
+        [(self.used_bytes, self.limit_bytes), (self.files, self.limit_files)].map(part)
+    }
 }

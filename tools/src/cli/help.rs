@@ -90,6 +90,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("quota set data --user 1000 --size 50G", "limit one user"),
     ("quota set data --every-user --size 10G", "limit each of the others"),
     ("quota list data", "use and limits"),
+    ("quota list", "the same for all file systems"),
     ("quota remove /mnt/projects/x", "end that quota"),
     ("du /mnt/projects/x", "its space and its files, without a walk"),
     ("replicate add data ssh://b2/mnt/copy --every 15m", "keep a copy on the machine b2"),

@@ -1,7 +1,7 @@
 //! `pulsar quota` and `pulsar du`.
 
 use super::Place;
-use super::cluster::unexpected;
+use super::cluster::{CHANGE, unexpected};
 use super::snapshot::ask;
 use crate::show::{json, table};
 use clap::{Args, Subcommand};
@@ -12,11 +12,15 @@ use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::answer::Answer;
 use node::report::quotas::{NewLimit, QuotaList, QuotaOrder, QuotaStatus, Subject};
 use node::report::size::{Size, human};
+use node::report::status::SCHEMA_VERSION;
+use serde::Serialize;
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// The root of a mount that an older version has made has this inode number.
 const FUSE_ROOT: u64 = 1;
+const HEADS: [&str; 7] = ["WHO", "USED", "LIMIT", "FILES", "FILE LIMIT", "USED%", "FILES%"];
 
 #[derive(Debug, Subcommand)]
 pub(super) enum QuotaCommand {
@@ -31,11 +35,11 @@ pub(super) enum QuotaCommand {
         #[arg(long, value_name = "N", value_parser = files_limit)]
         files: Option<NewLimit>,
     },
-    /// List the use and the limits of directories, users and groups
+    /// List the use and the limits of directories, users and groups. An ordinary user sees their own
     List {
-        /// Name of the file system, or a directory in it
+        /// Name of the file system, or a directory in it [default: all file systems]
         #[arg(value_name = "FS|DIR")]
-        target: PathBuf,
+        target: Option<PathBuf>,
         /// Print JSON
         #[arg(long)]
         json: bool,
@@ -154,17 +158,25 @@ impl Owner {
 }
 
 pub(super) fn run(place: &Place, command: QuotaCommand) -> Outcome<u8> {
-    let (fs, order, as_json) = match command {
+    let (fs, order) = match command {
         QuotaCommand::Set { owner, size, files } => {
             let (fs, subject) = owner.resolve()?;
-            (fs, QuotaOrder::Set { subject, bytes: size.unwrap_or_default(), files: files.unwrap_or_default() }, false)
+            (fs, QuotaOrder::Set { subject, bytes: size.unwrap_or_default(), files: files.unwrap_or_default() })
         }
-        QuotaCommand::Remove(owner) => owner.resolve().map(|(fs, subject)| (fs, QuotaOrder::Remove(subject), false))?,
-        QuotaCommand::List { target, json } => (resolve(&target)?.0, QuotaOrder::List(None), json),
-        QuotaCommand::Recount { target } => (resolve(&target)?.0, QuotaOrder::Recount, false),
+        QuotaCommand::Remove(owner) => owner.resolve().map(|(fs, subject)| (fs, QuotaOrder::Remove(subject)))?,
+        QuotaCommand::List { target: None, json } => return list_all(place, json),
+        QuotaCommand::List { target: Some(target), json: as_json } => {
+            let list = list(place, resolve(&target)?.0, None)?;
+            if as_json {
+                json(&list)?
+            } else {
+                show(&list)
+            }
+            return Ok(0);
+        }
+        QuotaCommand::Recount { target } => (resolve(&target)?.0, QuotaOrder::Recount),
     };
     match ask(place, Request::Quotas(fs, order))? {
-        Answer::Quotas(list) if as_json => json(&list)?,
         Answer::Quotas(list) => show(&list),
         Answer::Done { text } => say!("{text}"),
         other => return Err(unexpected(&other)),
@@ -172,12 +184,58 @@ pub(super) fn run(place: &Place, command: QuotaCommand) -> Outcome<u8> {
     Ok(0)
 }
 
+fn list(place: &Place, fs: String, only: Option<Subject>) -> Outcome<QuotaList> {
+    let request = Request::Quotas(fs, QuotaOrder::List(only));
+    // `ask` begins with a request that the public socket does not answer.
+    let answer = if Uid::effective().is_root() { ask(place, request)? } else { place.client()?.call(request, CHANGE)? };
+    expect_answer!(answer, Answer::Quotas(list) => Ok(list))
+}
+
+/// The accounts of the file systems that have some, by name.
+#[derive(Serialize)]
+struct AllQuotas {
+    schema_version: u32,
+    filesystems: BTreeMap<String, QuotaList>,
+}
+
+/// A file system that fails hides no other.
+fn list_all(place: &Place, as_json: bool) -> Outcome<u8> {
+    let status = expect_answer!(place.client()?.call(Request::Status, CHANGE)?, Answer::Status(status) => status);
+    let (mut filesystems, mut code) = (BTreeMap::new(), 0);
+    for fs in status.filesystems.into_iter().filter(|fs| fs.formatted) {
+        match list(place, fs.name.clone(), None) {
+            Ok(list) => filesystems.extend((!list.accounts.is_empty()).then_some((fs.name, list))),
+            Err(failure) => {
+                eprintln!("cannot list the quotas of {}: {}", fs.name, failure.message);
+                code = failure.code;
+            }
+        }
+    }
+    if as_json {
+        json(&AllQuotas { schema_version: SCHEMA_VERSION, filesystems })?;
+    } else if !filesystems.is_empty() {
+        let rows = filesystems
+            .iter()
+            .flat_map(|(fs, list)| list.accounts.iter().map(move |account| [vec![fs.clone()], row(account)].concat()));
+        table(&[&["FS"][..], &HEADS].concat(), rows);
+        filesystems.values().find(|list| list.is_counting).into_iter().for_each(warn_of_count);
+    } else if code == 0 {
+        say!("no quotas");
+    }
+    Ok(code)
+}
+
 pub(super) fn du(place: &Place, args: &DuArgs) -> Outcome<u8> {
     let ((fs, subject), dir) = (locate(&args.dir)?, args.dir.display());
-    let list = expect_answer!(ask(place, Request::Quotas(fs, QuotaOrder::List(Some(subject))))?, Answer::Quotas(list) => list);
+    let list = list(place, fs, Some(subject))?;
     let Some(account) = list.accounts.first() else {
         let path = std::path::absolute(&args.dir).unwrap_or_else(|_| args.dir.clone());
-        bail!("nothing counts {dir} yet; 'pulsar quota set {}' begins that, without a limit", path.display());
+        let unless = if Uid::effective().is_root() { "" } else { ", or you may not enter it" };
+        bail!(
+            "nothing counts {dir} yet{unless}; 'pulsar quota set {}' begins that, without a limit. A hard link or the rename of a \
+             directory across its border then fails with EXDEV: 'mv' copies instead, but some programs give up",
+            path.display()
+        );
     };
     if args.json {
         json(&list)?;
@@ -199,19 +257,23 @@ fn name_of(account: &QuotaStatus) -> String {
     }
 }
 
+fn row(account: &QuotaStatus) -> Vec<String> {
+    let is_default = matches!(account.subject, Subject::User(None) | Subject::Group(None));
+    let [used, files] =
+        [human(account.used_bytes), account.files.to_string()].map(|own| if is_default { "-".into() } else { own });
+    let limits = [account.limit_bytes.map(human), account.limit_files.map(|files| files.to_string())];
+    let [limit, files_limit] = limits.map(|limit| limit.unwrap_or_else(|| "none".into()));
+    // Only an account at its limit shows 100 %.
+    let [part, files_part] =
+        account.fullness().map(|part| part.map_or_else(|| "-".into(), |part| format!("{}%", (100.0 * part + 1e-9).floor())));
+    vec![name_of(account), used, limit, files, files_limit, part, files_part]
+}
+
 fn show(list: &QuotaList) {
-    let row = |account: &QuotaStatus| {
-        let is_default = matches!(account.subject, Subject::User(None) | Subject::Group(None));
-        let [used, files] =
-            [human(account.used_bytes), account.files.to_string()].map(|own| if is_default { "-".into() } else { own });
-        let limits = [account.limit_bytes.map(human), account.limit_files.map(|files| files.to_string())];
-        let [limit, files_limit] = limits.map(|limit| limit.unwrap_or_else(|| "none".into()));
-        vec![name_of(account), used, limit, files, files_limit]
-    };
     if list.accounts.is_empty() {
         say!("no quotas");
     } else {
-        table(&["WHO", "USED", "LIMIT", "FILES", "FILE LIMIT"], list.accounts.iter().map(row));
+        table(&HEADS, list.accounts.iter().map(row));
     }
     warn_of_count(list);
 }

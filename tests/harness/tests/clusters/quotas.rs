@@ -46,6 +46,7 @@ fn three_nodes_fill_one_quota_exactly() {
     let path = dirs[0].display().to_string();
     sh(&cluster.mount(1), "mkdir -p x/old; seq 100000 > x/old/file");
     refused(&cluster, 1, &["du", &path], "nothing counts");
+    refused(&cluster, 1, &["du", &path], "EXDEV");
     pulsar(&cluster, 1, &["quota", "set", &path, "--size", "24 MiB"]);
     std::thread::scope(|scope| {
         for (node, dir) in dirs.iter().enumerate() {
@@ -74,14 +75,58 @@ fn three_nodes_fill_one_quota_exactly() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
+fn users_and_monitors_see_the_quotas() {
+    let cluster = RealCluster::up(&Options { nodes: 1, copies: 1, ..Options::default() });
+    let (mount, program, config) = (cluster.mount(1), cluster.program().display(), cluster.config(1));
+    let script = format!(
+        r#"set -e; export PULSAR_CONFIG={}; cp {program} ../pulsar
+        as() {{ setpriv --reuid 4321 --regid 4321 --groups 77 "$@"; }}
+        mkdir -m 777 open; mkdir -m 700 listed secret; setfacl -m g:77:x listed; touch other; chown 4322:77 other
+        for quota in ./open ./listed ./secret 'dev --every-user'; do ../pulsar quota set $quota --size 1M >/dev/null; done
+        as sh -c '! cat /dev/zero >open/full'
+        as ../pulsar quota list; as ../pulsar du open
+        as ../pulsar quota remove ./open || as ../pulsar du secret || echo both are refused"#,
+        config.display()
+    );
+    let said = sh(&mount, &script);
+    let rows = Vec::from_iter(said.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")));
+    for row in [
+        "dev /open 1.0 MiB 1.0 MiB 2 none 100% -",
+        "dev /listed",
+        "dev user 4321",
+        "dev group 77",
+        "1.0 MiB 2 files open",
+        "both are refused",
+    ] {
+        assert!(rows.iter().any(|own| own.starts_with(row)), "{row}:\n{said}");
+    }
+    assert!(!said.contains("secret") && !said.contains("4322"), "{said}");
+    let page = pulsar(&cluster, 1, &["status"]).lines().find_map(|line| line.strip_prefix("status page: ").map(str::to_owned));
+    let public = sh(&mount, &format!("curl --noproxy '*' -fsS {0}metrics {0}page.json", page.expect("a page")));
+    assert!(public.contains(r#"kind="user",id="4321"} 1048576"#) && public.contains(r#"{"user":4322}"#), "{public}");
+    assert!(!public.contains("secret"), "{public}");
+    let status = cluster.status(1).expect("a status");
+    assert!(!status["problems"].to_string().contains("quota"), "{status}");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
 fn snapshot_delete_alone_frees_full_disks() {
     let cluster = RealCluster::up(&Options { nodes: 1, disk_size: "200M", ..Options::default() });
     let mount = cluster.mount(1);
-    sh(&mount, "seq 3000000 > old; cksum old > sum; sync old");
+    sh(
+        &mount,
+        "seq 3000000 > old; cksum old > sum; sync old; mkdir -p tree/a/b; seq 9999 | tee log tree/x tree/a/b/y >/dev/null",
+    );
+    pulsar(&cluster, 1, &["quota", "set", &mount.join("tree").display().to_string()]);
     pulsar(&cluster, 1, &["snapshot", "create", "dev", "s"]);
     sh(&mount, "rm old");
     assert_eq!(fill(&mount.join("new")), Some(ENOSPC));
-    sh(&mount, "cd .snapshots/s; cksum old | cmp - sum");
+    // A count would take a snapshot of its own.
+    refused(&cluster, 1, &["quota", "recount", "dev"], "needs 0.5 %");
+    pulsar(&cluster, 1, &["quota", "remove", &mount.join("tree").display().to_string()]);
+    sh(&mount, "rm -r tree && : > log && ! echo more > more");
+    sh(&mount, "cd .snapshots/s; cksum old | cmp - sum && cmp log tree/a/b/y");
     assert!(pulsar(&cluster, 1, &["snapshot", "delete", "dev", "s", "--dry-run"]).contains("free 21."));
     pulsar(&cluster, 1, &["snapshot", "delete", "dev", "s"]);
     sh(&mount, "head -c 20M /dev/zero > more; sync more");
