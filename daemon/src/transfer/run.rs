@@ -137,12 +137,12 @@ impl Runner<'_> {
         Ok(Receipt { has_gaps, flaws, warnings: printed.warnings })
     }
 
-    /// Under a new snapshot each removal needs free blocks, so nobody could empty a full file system. A run may free the common
-    /// snapshot, but one that fails keeps both. So only an administrator takes that risk.
+    /// A file system that has filled without a snapshot has kept no blocks for removals, so nobody could empty it under a first one.
+    /// One with a snapshot must run, because only that frees its removed files.
     async fn require_room(&self) -> Outcome<()> {
         let usage = self.fs.fs.disk().usage().await.context(|| "the free space is unknown".into())?;
-        if !usage.is_partial && usage.free < FREE_MIN.0.min(usage.blocks / FREE_MIN.1) {
-            bail!("the source is full; remove its newest files, and then run 'pulsar replicate run'");
+        if !usage.is_partial && usage.for_removals == 0 && usage.free < FREE_MIN.0.min(usage.blocks / FREE_MIN.1) {
+            bail!("the source is full; remove some files");
         }
         Ok(())
     }

@@ -68,19 +68,16 @@ for to in x y z; do pulsar replicate add dev "$PWD/$to"; done
 until [ "$(pulsar replicate status | grep -c 'current as of')" = 4 ]; do pulsar replicate status; sleep 0.2; done
 "#;
 
-/// The file that fills the source is too large for the target.
+/// A full source pauses only before its first snapshot. Later, its runs free the files that programs remove.
 const FULL_SOURCE: &str = r#"
-pulsar mkfs source --size 200M; pulsar mount source copy; mkdir small; mount -t tmpfs -o size=16M none small
-trap 'umount -l copy small' EXIT
-head -c 8M /dev/urandom >copy/old
-pulsar replicate add source "$PWD/small/copy" --every 1h; pulsar replicate run source
-rm copy/old; refused 'No space' sh -c 'cat /dev/zero >copy/runaway'
-pulsar replicate add source "$PWD/small/copy" --every 1s
-while pulsar replicate status; do sleep 0.2; done
-(pulsar replicate status || true) | grep 'the source is full'
+pulsar mkfs source --size 64M; pulsar mount source copy; trap 'umount -l copy' EXIT
+head -c 8M /dev/urandom >copy/old; refused 'No space' sh -c 'cat /dev/zero >copy/runaway'
+sync copy/runaway; sleep 1; pulsar replicate add source "$PWD/other" --every 1s
+until (pulsar replicate status || true) | grep 'the source is full'; do sleep 0.2; done
 rm copy/runaway
-until pulsar replicate status; do sleep 0.2; pulsar replicate run source || true; done
-test ! -e small/copy/old
+until [ -e other/old ]; do sleep 0.2; done
+refused 'No space' sh -c 'cat /dev/zero >copy/runaway'; rm copy/old
+until [ ! -e other/old ] && head -c 4M /dev/zero >copy/more; do sleep 0.2; done
 "#;
 
 /// The stream frees space on the target, but only after the attributes.
