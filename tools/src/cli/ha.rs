@@ -3,7 +3,7 @@
 use super::Place;
 use super::cluster::{CHANGE, say_done, unexpected};
 use super::kv::read_password;
-use super::leave::confirm_deletion;
+use super::leave::{confirm, confirm_deletion};
 use crate::show::{json, table};
 use clap::{Args, Subcommand};
 use cluster::shell::clock::unix_seconds;
@@ -16,7 +16,7 @@ use node::report::status::{SCHEMA_VERSION, ServiceState, ServiceStatus};
 use services::admin::Order;
 use services::spec::{self, Address, Kind, Spec};
 use services::{Name, language};
-use std::io::Read;
+use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -139,7 +139,7 @@ pub(super) struct ApplyArgs {
     /// Also remove the services that the file omits. Their files stay, but a store or a troupe loses its data
     #[arg(long)]
     prune: bool,
-    /// Do not ask before that deletes data
+    /// Do not ask before that. Without a terminal, only the loss of data needs this option
     #[arg(short, long, requires = "prune")]
     yes: bool,
     /// Print the present services as such a file
@@ -321,14 +321,18 @@ pub(super) fn apply(place: &Place, args: &ApplyArgs) -> Outcome<u8> {
     let entries = language::read_with(&bytes, &beside)
         .map_err(|(line, why)| Failure::new(format!("{file}, line {line}: {why}; nothing was changed")))?;
     entries.iter().for_each(|entry| warn_of_container(&entry.name, &entry.spec));
+    let mut omitted = if args.prune && !args.dry_run { all_items(place)? } else { Vec::new() };
+    omitted.retain(|item| entries.iter().all(|entry| entry.name.as_str() != item.name));
+    let services = Vec::from_iter(omitted.iter().filter(|item| item.kind == Kind::Service).map(|item| item.name.as_str()));
+    if !services.is_empty() && !args.yes && std::io::stdin().is_terminal() {
+        confirm(&format!("This stops and removes the services that {file} omits: {}.", services.join(", ")))?;
+    }
     let mut deletes = Vec::new();
-    for item in if args.prune && !args.dry_run { all_items(place)? } else { Vec::new() } {
-        if item.kind != Kind::Service && entries.iter().all(|entry| entry.name.as_str() != item.name) {
-            if !args.yes {
-                confirm_deletion(&item.kind.to_string(), &item.name)?;
-            }
-            deletes.extend(item.name.parse::<Name>());
+    for item in omitted.iter().filter(|item| item.kind != Kind::Service) {
+        if !args.yes {
+            confirm_deletion(&item.kind.to_string(), &item.name)?;
         }
+        deletes.extend(item.name.parse::<Name>());
     }
     carry_out(place, Order::Apply { file, entries, dry_run: args.dry_run, prune: args.prune, deletes })
 }

@@ -338,6 +338,9 @@ fn apply_changes_only_what_differs() {
     on(&cluster, 1, "ha stop a");
     assert_eq!((diary(), service(&cluster, 1, "b")["state"].as_str()), ("-b -a ".into(), Some("stopped")));
     on(&cluster, 1, "ha start a");
+    // `script` gives the command a terminal.
+    let prune = format!("{} --config state/n1/pulsar.toml apply /dev/null --prune", cluster.program().display());
+    assert!(sh(cluster.dir(), &format!("! echo n | script -qec '{prune}' /dev/null")).contains("Continue? [y/N]"));
     assert_eq!((apply(&sections[2..], "--prune").0, diary().len()), (0, "+a +b -b -c ".len()));
     assert_eq!(on(&cluster, 1, "ha status").lines().count(), 2);
 }
