@@ -13,6 +13,7 @@ use node::report::events::Kind;
 use std::ops::Deref;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -43,21 +44,24 @@ impl Session {
 }
 
 /// A mount that is served. Dropping a [`MountHandle`] unmounts, but dropping this leaves the mount where it is.
-pub(super) struct Served(Option<MountHandle>);
+pub(super) struct Served {
+    handle: Option<MountHandle>,
+    opens_devices: Arc<AtomicBool>,
+}
 
 impl Deref for Served {
     type Target = MountHandle;
 
     fn deref(&self) -> &MountHandle {
         // Only `drop` takes the handle out.
-        self.0.as_ref().unwrap_or_else(|| unreachable!("only drop takes the handle"))
+        self.handle.as_ref().unwrap_or_else(|| unreachable!("only drop takes the handle"))
     }
 }
 
 impl Drop for Served {
     fn drop(&mut self) {
         // Leak the handle of a live mount. Process exit frees its resources.
-        if let Some(handle) = self.0.take_if(|handle| !handle.is_ended()) {
+        if let Some(handle) = self.handle.take_if(|handle| !handle.is_ended()) {
             std::mem::forget(handle);
         }
     }
@@ -114,9 +118,9 @@ impl Mounts {
         let Session { fuse, predecessor, ledger, holder, hidden_root } = session;
         let for_holder = fuse.try_clone().context(what)?;
         let has_crashed = predecessor.as_ref().is_some_and(Remains::is_of_crash);
-        let continues = predecessor.is_some();
+        let (continues, opens_devices) = (predecessor.is_some(), serve.opens_devices.clone());
         let (handle, delay) = server.resume(fuse, serve, predecessor).context(what)?;
-        let handle = Arc::new(Served(Some(handle)));
+        let handle = Arc::new(Served { handle: Some(handle), opens_devices });
         if let Err(failure) = until_greeted(fs, &handle).await {
             drop(delay);
             // A detached mount ends with its last descriptor. A mount on its directory is another one.
@@ -155,10 +159,11 @@ impl Mounts {
         session: &Session,
         pinned: Option<Cut>,
     ) -> Outcome<ServeOptions> {
-        let keepers = self.keepers.clone();
+        let (keepers, options) = (self.keepers.clone(), table::MountOptions::parse(options, true)?.parsed);
         Ok(ServeOptions {
             directory: Some(dir.to_path_buf()),
-            access_times: table::MountOptions::parse(options, true)?.parsed.access_times(),
+            access_times: options.access_times(),
+            opens_devices: Arc::new(options.opens_devices().into()),
             lifetime: self.node.lifetime(),
             stuck: Arc::new(move || disk.is_stuck_for()),
             locks: Some(self.node.locks()),
@@ -234,17 +239,19 @@ impl Mounts {
 
     /// Records new options of a mount (`mount -o remount`).
     pub async fn change(&self, dir: &Path, options: Vec<String>) -> Outcome<()> {
-        let times = table::MountOptions::parse(&options, true)?.parsed.access_times();
+        let parsed = table::MountOptions::parse(&options, true)?.parsed;
         let fs = {
             let mut state = self.state.lock();
-            let mounted = state.live.values_mut().map(|(mounted, _)| mounted).find(|mounted| mounted.dir == dir);
-            let mounted = mounted.ok_or_else(|| Failure::new(format!("{} is not a mount of this daemon", dir.display())))?;
+            let mounted = state.live.values_mut().find(|(mounted, _)| mounted.dir == dir);
+            let (mounted, served) =
+                mounted.ok_or_else(|| Failure::new(format!("{} is not a mount of this daemon", dir.display())))?;
             mounted.options = options;
+            served.opens_devices.store(parsed.opens_devices(), Ordering::Relaxed);
             mounted.fs.clone()
         };
         self.remember();
         if Source::of(&fs).snapshot.is_none() {
-            self.server(&fs).await?.keep_access_times(times);
+            self.server(&fs).await?.keep_access_times(parsed.access_times());
         }
         Ok(())
     }

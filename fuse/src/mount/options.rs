@@ -143,6 +143,11 @@ impl MountOptions {
         self.flags.contains(MsFlags::MS_RDONLY)
     }
 
+    /// Whether programs can open the devices in the mount.
+    pub fn opens_devices(&self) -> bool {
+        !self.flags.contains(MsFlags::MS_NODEV)
+    }
+
     /// When reads change access times.
     pub fn access_times(&self) -> AccessTimes {
         let policy = if self.flags.intersects(MsFlags::MS_NOATIME | MsFlags::MS_RDONLY) {

@@ -79,6 +79,8 @@ pub(crate) struct Mount {
     pub(crate) identity: Identity,
     /// The snapshot that the mount shows instead of the live file system.
     pub(crate) pinned: Option<Cut>,
+    /// Whether the mount lacks the option `nodev`.
+    pub(crate) opens_devices: Arc<AtomicBool>,
     pub(crate) ahead: Arc<Ahead>,
     pub(crate) enable_flags: EnableFlags,
     /// Notifies other nodes of changes that their kernels would not ask about.

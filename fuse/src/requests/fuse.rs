@@ -383,8 +383,12 @@ impl fuser::Filesystem for Fuse {
     }
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _kill: bool, reply: ReplyOpen) {
+        let caller = self.rights(request);
         operation!(self, request, OPEN, |cx, start, thread| {
             let Some(reply) = cx.serve_sync_command(thread, flags, reply).await else { return };
+            if let Err(error) = cx.refuse_mappable(&caller, cx.ino(ino), flags).await {
+                return reply.error(errno(&error));
+            }
             let actor = cx.fence.actor(Thread(thread)).await;
             let result = cx.open_found(thread, &actor, cx.ino(ino), translate::open_flags(flags)).await;
             match result.map(|attributes| cx.opened(thread, &actor, &attributes, flags)) {
@@ -406,12 +410,14 @@ impl fuser::Filesystem for Fuse {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        let (name, flags) = (name.as_bytes().to_vec(), OpenFlags(flags));
+        let (name, flags, caller) = (name.as_bytes().to_vec(), OpenFlags(flags), self.rights(request));
         operation!(self, request, CREATE, changes(parent, reply), |cx, start, thread| {
             let _changing = cx.change_name(parent, &name);
             let actor = cx.fence.actor(Thread(thread)).await;
             let result = async {
                 let (made, how) = cx.make_file(&maker(owner, thread, umask), cx.ino(parent), &name, mode & 0o7777, flags).await?;
+                // Another node may have made the file.
+                cx.refuse_mappable(&caller, made.ino, flags).await?;
                 let made = cx.introduce(thread, Ok(made)).await?;
                 Ok((cx.open_found(thread, &actor, made.ino, translate::open_flags(flags)).await?, how))
             };

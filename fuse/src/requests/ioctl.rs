@@ -11,7 +11,8 @@ use crate::caller::{Rights, permissions};
 use crate::fence::Source;
 use fs::ops::Flags;
 use fs::{FsError, Ino, Result, meters};
-use fuser::{Errno, FileHandle, INodeNo, ReplyIoctl, Request};
+use fuser::{Errno, FileHandle, INodeNo, OpenAccMode, OpenFlags, ReplyIoctl, Request};
+use std::sync::atomic::Ordering;
 
 /// The two layouts of the flags (include/uapi/linux/fs.h). Both begin with the flags in 32 bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,6 +92,17 @@ impl Fuse {
 }
 
 impl Context {
+    /// Refuses a descriptor through which a program could map an append-only file for writing. Its stores would never reach the
+    /// file, but all readers on this node would see them. The kernel does not know the flag, and maps without a request.
+    pub(super) async fn refuse_mappable(&self, caller: &Rights, ino: Ino, flags: OpenFlags) -> Result<()> {
+        let appends = flags.acc_mode() == OpenAccMode::O_RDWR && flags.0 & nix::libc::O_APPEND != 0;
+        if appends && self.maps_direct.load(Ordering::Relaxed) && self.fs.flags(ino).await.is_ok_and(|flags| flags.is_append_only)
+        {
+            return permissions::change_flags(caller);
+        }
+        Ok(())
+    }
+
     async fn set_flags(&self, caller: &Rights, node: INodeNo, ino: Ino, flags: Flags) -> Result<()> {
         if self.fs.flags(ino).await? == flags {
             return Ok(());

@@ -83,6 +83,7 @@ impl Mounts {
             stuck: options.stuck,
             identity,
             pinned: options.pinned,
+            opens_devices: options.opens_devices,
             ahead: Arc::default(),
             enable_flags: options.enable_flags,
             node: options.locks.as_ref().map_or(cluster::NodeId(0), |l| l.1),

@@ -7,6 +7,7 @@ use fs::AccessTimes;
 use sld::{Locks, Notices};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 /// How long the kernel may cache a reply by default.
@@ -40,6 +41,8 @@ pub struct ServeOptions {
     pub hidden_root: Option<HiddenRoot>,
     /// The snapshot that the mount shows instead of the live file system. Such a mount ignores `locks` and `access_times`.
     pub pinned: Option<Cut>,
+    /// Whether the mount lacks the option `nodev`. A remount can change that.
+    pub opens_devices: Arc<AtomicBool>,
     /// The mount calls this before it sets a flag.
     pub enable_flags: EnableFlags,
     /// Tells the processes of services. The node keeps none of their changes across an absence.
@@ -60,6 +63,7 @@ impl Default for ServeOptions {
             ledger: Arc::default(),
             hidden_root: None,
             pinned: None,
+            opens_devices: Arc::new(AtomicBool::new(true)),
             enable_flags: Arc::new(|| Box::pin(std::future::ready(true))),
             is_service: Arc::new(|_| false),
         }

@@ -10,9 +10,10 @@ use super::super::translate::errno;
 use crate::kernel::cached::{Answer, Moment};
 use cluster::config::{Cut, Snapshot, Snapshots};
 use fs::{Attributes, FileKind, FileSystem, FsError, Ino, Result};
-use fuser::{Errno, FileAttr, FileHandle, Generation, INodeNo};
+use fuser::{Errno, FileAttr, FileHandle, FileType, Generation, INodeNo};
 use nix::libc::{S_ISGID, S_ISUID, S_IXGRP};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// The number of bits below the slot.
@@ -101,7 +102,14 @@ impl Context {
     }
 
     pub(super) fn past_attributes(&self, site: &Site, found: &Attributes) -> FileAttr {
-        FileAttr { ino: self.past_number(site, found.ino), ..self.identity.attributes(found) }
+        let shown = FileAttr { ino: self.past_number(site, found.ino), ..self.identity.attributes(found) };
+        // An administrator must be able to take a device away. The kernel opens it without a request, so only its mode can refuse.
+        let is_device = matches!(shown.kind, FileType::CharDevice | FileType::BlockDevice);
+        if is_device && self.pinned.is_none() && self.opens_devices.load(Ordering::Relaxed) {
+            FileAttr { perm: 0, ..shown }
+        } else {
+            shown
+        }
     }
 
     pub(super) fn show(&self, site: &Site, found: &Attributes) -> Shown {

@@ -127,6 +127,11 @@ fn flags_bind_open_files_on_other_nodes() {
     all_fail(&two, "not supported", &["chattr +d file"]);
     sh(&one, "chattr =a file");
     assert_eq!([code(writer.write_at(b"x", 0)), code(appender.write(b"more"))], [Some(EPERM), None]);
+    // All readers on the node would see the stores into a mapping.
+    let python = |user, call| format!("setpriv --reuid {user} /usr/bin/python3 -Sc 'import mmap, os; {call}' 2>&1");
+    sh(&two, &python(77, r#"open("file", "ab")"#));
+    sh(&two, &python(0, r#"open("file", "a+b")"#));
+    all_fail(&two, "Errno", &[&python(77, r#"mmap.mmap(os.open("file", os.O_RDWR | os.O_APPEND), 0)"#)]);
     sh(&one, "chattr -a file");
     writer.write_all_at(b"n", 0).expect("no flag is left");
     assert_eq!(fs::read(one.join("file")).expect("a file"), b"next\nmore");
