@@ -217,3 +217,26 @@ impl Node {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cluster::config::{Expiry, Replica, Title, Work};
+    use cluster::{Incarnation, NodeId};
+
+    #[test]
+    fn only_unneeded_snapshots_expire() {
+        let (mut config, id) = (crate::testing::three(), FsId(1));
+        let (all, retention) = (config.snapshots.entry(id).or_default(), config.retention.entry(id).or_default());
+        all.replicas.insert("b".into(), Replica::default());
+        let makers =
+            [Origin::Manual, Origin::Manual, Origin::Schedule, Origin::Replication("b".into()), Origin::Replication("c".into())];
+        for origin in makers {
+            retention.expiries.insert(all.add(1, Title { origin, ..Title::default() }), Expiry::At(100));
+        }
+        let lives = [0, 1].map(|incarnation| Life(NodeId(2), Incarnation(incarnation)));
+        retention.work.extend(lives.map(|life| (life, [(Cut(2), Work::Mount)].into())));
+        assert_eq!([99, 100].map(|now| expired(&config, id, now)), [VecSet::new(), [Cut(1), Cut(5)].into()]);
+        assert_eq!(ended_holders(&config, id), lives[..1]);
+    }
+}
