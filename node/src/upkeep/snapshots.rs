@@ -113,6 +113,14 @@ impl Job {
                 node.complete_accounts(id, &fs, quiet).await
             }
             Job::Expire => {
+                let config = node.config();
+                let (due, has_schedule) = (expired(&config, id, node.wall_seconds()), Periods::of(&config, id).is_some());
+                // The schedule of a replica may want a snapshot whose date comes before the next run.
+                for own in config.snapshots_of(id).shown().filter(|own| due.contains(&own.number)) {
+                    if has_schedule && own.has_arrived_whole() {
+                        node.retire_received(id, own).await?;
+                    }
+                }
                 let expired = expired(&node.config(), id, node.wall_seconds());
                 node.delete_aloud(id, expired, false, |list| format!("{name} has deleted its expired snapshots: {list}")).await
             }
