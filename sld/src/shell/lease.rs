@@ -122,7 +122,7 @@ impl DiskShared {
         candidates.retain(|id| search.has_hope(*id, offers[id]));
         // The node acts as if those that have just been declared dead still had their regions.
         self.node.courtesy(|courtesy| match steals {
-            true => candidates.sort_by_key(|id| courtesy.is_likely_taken(object(*id))),
+            true => candidates.sort_by_key(|id| (courtesy.may_be_taken(me, object(*id)), courtesy.is_likely_taken(object(*id)))),
             false => candidates.retain(|id| leased.contains(id) || !courtesy.may_be_taken(me, object(*id))),
         });
         let most = if steals { usize::MAX } else { ASK_MAX };

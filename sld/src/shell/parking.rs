@@ -74,10 +74,13 @@ impl DiskShared {
         }
     }
 
-    /// The parked changes.
-    pub(super) fn sets(&self) -> Vec<TiedSet> {
+    /// The parked changes. If the file system still `exists`, it asks the disks which frees of inodes have survived. Calls `step`
+    /// after each request.
+    pub(super) async fn sets(&self, exists: bool, step: &(dyn Fn() + Sync)) -> Result<Vec<TiedSet>, DiskError> {
+        let freeing = self.state.lock().wb.freeing();
+        let found = if freeing.is_empty() || !exists { Kept::default() } else { self.probe(freeing, step).await? };
         let state = self.state.lock();
-        state.wb.sets(&|blocks| state.allocator.has_pending(blocks))
+        Ok(state.wb.sets(&|blocks| state.allocator.has_pending(blocks), &|block| found.counter_of(block)))
     }
 
     /// The objects whose unsaved changes a caller would miss. The file system does not watch the services inside the daemon.

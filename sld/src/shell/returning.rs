@@ -203,7 +203,7 @@ impl Returning<'_> {
     async fn prove(&self, proof: &mut Proof) -> Result<(), Forfeit> {
         let broken_locks = self.prove_locks(proof).await?;
         let Some(Absence { config: before, .. }) = &self.absence else { return Ok(()) };
-        let mut candidates = self.candidates(before, &broken_locks, proof);
+        let mut candidates = self.candidates(before, &broken_locks, proof).await?;
         // The first answer proves nothing. It spares the wait for tokens that other nodes are busy with.
         self.forfeit_used(before, &mut candidates, proof).await?;
         self.take_back(&candidates, proof).await.ok_or(Forfeit::Stalled)?;
@@ -241,10 +241,17 @@ impl Returning<'_> {
     }
 
     /// The sets that stay unless another node has used them.
-    fn candidates(&self, before: &Config, broken_locks: &BTreeSet<ObjectId>, proof: &mut Proof) -> Candidates {
+    async fn candidates(
+        &self,
+        before: &Config,
+        broken_locks: &BTreeSet<ObjectId>,
+        proof: &mut Proof,
+    ) -> Result<Candidates, Forfeit> {
         let (config, mut candidates) = (self.config(), Candidates::new());
         for disk in self.node.disks() {
-            let (of_services, sets): (Vec<_>, Vec<_>) = disk.sets().into_iter().partition(|set| set.is_of_service);
+            let sets =
+                disk.sets(config.filesystems.contains_key(&disk.fs), &|| self.step()).await.map_err(|_| Forfeit::Stalled)?;
+            let (of_services, sets): (Vec<_>, Vec<_>) = sets.into_iter().partition(|set| set.is_of_service);
             proof.forfeit(Forfeit::Service, &of_services);
             let reverts = config.safeguards.suspect.iter().chain(&config.safeguards.unacknowledged);
             let mut reverts = reverts.filter(|(_, epoch)| **epoch > before.epoch).filter_map(|(id, _)| config.mirrors.get(id));
@@ -256,7 +263,7 @@ impl Returning<'_> {
                 candidates.push((disk, sets));
             }
         }
-        candidates
+        Ok(candidates)
     }
 
     /// Takes the tokens in their order, as any operation does, and then the regions.

@@ -19,7 +19,7 @@ pub struct TiedSet {
     pub objects: BTreeSet<ObjectId>,
     /// The regions of their new blocks. These look free to the other nodes.
     pub allocates_in: BTreeSet<ObjectId>,
-    /// The regions of the inodes that they free. Another node may have given such a number to a new file.
+    /// The regions of the inodes whose frees have reached the disks. Another node may have given such a number to a new file.
     pub frees_in: BTreeSet<ObjectId>,
     /// See [`crate::Operation::is_of_service`].
     pub is_of_service: bool,
@@ -47,6 +47,10 @@ pub struct Dropped {
     pub flushed: Vec<FlushId>,
 }
 
+fn frees_inode(v: &Version) -> bool {
+    v.content == Content::Free && v.object == ObjectId::Inode(v.block.pack())
+}
+
 impl WriteBack {
     /// Records the counter with which a group has left this node.
     pub fn sent(&mut self, ticket: Ticket, counter: u64) {
@@ -55,20 +59,28 @@ impl WriteBack {
         }
     }
 
-    /// All sets. `is_new` says whether this node has allocated some blocks, and they are not durable yet.
-    pub fn sets(&self, is_new: &dyn Fn(Extent) -> bool) -> Vec<TiedSet> {
+    /// All sets. `is_new` says whether this node has allocated some blocks, and they are not durable yet. `counter_of` has
+    /// the counters on the disks for the blocks `in_doubt` of the objects that are `freeing`.
+    pub fn sets(&self, is_new: &dyn Fn(Extent) -> bool, counter_of: &dyn Fn(BlockNo) -> u64) -> Vec<TiedSet> {
+        let sent = self.counters.iter().filter_map(|(ticket, counter)| Some((self.tickets.get(ticket)?, *counter)));
+        let sent = BTreeMap::from_iter(sent.flat_map(|(ids, counter)| ids.iter().map(move |id| (*id, counter))));
         let mut sets: BTreeMap<SetId, TiedSet> = BTreeMap::new();
-        for v in self.versions.values() {
+        for (id, v) in &self.versions {
             let (set, own) = (sets.entry(self.ties.set_of(v.object)).or_default(), self.objects.get(&v.object));
             set.objects.insert(v.object);
             set.allocates_in.extend(is_new(v.extent()).then(|| region_of(v.block)));
-            let frees_inode = v.content == Content::Free && v.object == ObjectId::Inode(v.block.pack());
-            if frees_inode || own.is_some_and(|own| own.freed.is_some()) {
+            let has_freed = frees_inode(v) && sent.get(id).is_some_and(|counter| counter_of(v.block) >= *counter);
+            if has_freed || own.is_some_and(|own| own.freed.is_some()) {
                 set.frees_in.extend(region_of_object(v.object));
             }
             set.is_of_service |= self.is_of_service(v.object);
         }
         sets.into_values().collect()
+    }
+
+    /// The inodes that the versions free.
+    pub fn freeing(&self) -> BTreeSet<ObjectId> {
+        self.versions.values().filter(|v| frees_inode(v)).map(|v| v.object).collect()
     }
 
     /// The blocks of these objects that the disks may or may not have got.
