@@ -5,7 +5,7 @@
 //! crashes (`store::directory`, `ops`). This layer never talks to another node.
 //!
 //! Each folder imports only those before it: `store` has the structures on the disk and the commit, `ops` the file operations,
-//! and `upkeep` the check, the repair and the collector. `snapshot`, `quota` and `transfer` build on them.
+//! and `upkeep` the check, the repair and the collector. `snapshot`, `quota`, `transfer` and `restore` build on them.
 
 pub mod acl;
 mod charges;
@@ -14,6 +14,7 @@ pub mod meters;
 pub mod ops;
 mod planted;
 pub mod quota;
+pub mod restore;
 pub mod snapshot;
 pub mod store;
 pub mod testing;

@@ -12,7 +12,7 @@ pub use space::Held;
 
 use crate::error::FsError;
 use crate::ops::{FileSystem, load_even_removed};
-use crate::store::history::History;
+use crate::store::history::{Found, History};
 use crate::store::inode::{Age, Ino};
 use crate::store::transaction::{Source, read_each};
 use crate::upkeep::frozen::{BlockSource, Frozen};
@@ -98,7 +98,7 @@ impl AsOf {
     }
 
     /// Finds the copies of an inode's blocks. A damaged or changing history hides them.
-    async fn places(&self, source: Source<'_>, ino: Ino, blocks: &[BlockNo]) -> Read<Vec<Option<BlockNo>>> {
+    async fn places(&self, source: Source<'_>, ino: Ino, blocks: &[BlockNo]) -> Read<Vec<Option<Found>>> {
         let found = async {
             match History::of(source, &load_even_removed(source, ino).await?).await? {
                 Some(history) => history.copies(source, blocks, self.number).await,
@@ -112,11 +112,13 @@ impl AsOf {
     }
 
     /// Reads copies, and takes those whose tags prove that they are the right ones.
-    async fn take(&self, places: Vec<(Ino, BlockNo, BlockNo)>, misses: &mut Misses, results: &mut [Read<Block>]) -> Read<()> {
-        let reads = read_each(&*self.disk, &Vec::from_iter(places.iter().map(|(.., copy)| *copy))).await?;
-        for ((ino, block, _), read) in places.into_iter().zip(reads) {
-            let is_right = |Tag { kind, owner, offset, birth }| {
-                (kind, owner, offset) == (Kind::Kept, ino.0, block.pack()) && birth <= self.number.0
+    async fn take(&self, places: Vec<(Ino, BlockNo, Found)>, misses: &mut Misses, results: &mut [Read<Block>]) -> Read<()> {
+        let sources = places.iter().map(|(_, block, found)| if let Found::Copy(copy) = found { *copy } else { *block });
+        let reads = read_each(&*self.disk, &Vec::from_iter(sources)).await?;
+        for ((ino, block, found), read) in places.into_iter().zip(reads) {
+            let is_right = |Tag { kind, owner, offset, birth }| match found {
+                Found::Copy(_) => (kind, owner, offset) == (Kind::Kept, ino.0, block.pack()) && birth <= self.number.0,
+                Found::Returned(mark) => (kind, owner, birth) == (Kind::Data, ino.0, mark),
             };
             if let Some(read) = read.ok().filter(|read| is_right(read.tag)) {
                 let wanted = misses.get_mut(&ino).and_then(|blocks| blocks.remove(&block));
@@ -129,7 +131,8 @@ impl AsOf {
 
     async fn find_copies(&self, stored: Frozen, mut misses: Misses, results: &mut [Read<Block>]) -> Read<()> {
         preload_roots(&stored, &Vec::from_iter(misses.keys().copied())).await;
-        for has_token in [false, true] {
+        // A restore, and the next write after it, each move the contents once more.
+        for has_token in [false, true, true, true] {
             let mut places = Vec::new();
             for (ino, blocks) in &misses {
                 let blocks = Vec::from_iter(blocks.keys().copied());

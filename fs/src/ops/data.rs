@@ -16,6 +16,7 @@
 mod beyond;
 mod copy;
 mod parts;
+mod point_back;
 mod put;
 mod read;
 mod resize;

@@ -43,6 +43,7 @@ mod reclaim;
 mod remove;
 mod rename;
 mod rescue;
+mod revive;
 mod role;
 mod stream;
 mod time;
@@ -60,6 +61,7 @@ pub use make::NewNode;
 pub(crate) use reclaim::{attribute_blocks, owned_blocks};
 pub use rename::RenameFlags;
 pub use rescue::LOST_AND_FOUND;
+pub(crate) use revive::Model;
 pub use stream::Streams;
 pub(crate) use work::{Locks, Work};
 
@@ -159,7 +161,12 @@ pub struct State {
     pub(crate) views: Mutex<Vec<(Cut, Arc<FileSystem>)>>,
     /// Called when an inode has lost its last name.
     on_removal: OnceLock<Box<OnRemoval>>,
+    dead_directories: OnceLock<Box<DeadDirectories>>,
 }
+
+/// Lists the removed directories that a kernel of this node still holds, for example as a working directory. Linux refuses all
+/// names in such an inode for good, so a restore must not revive it.
+pub type DeadDirectories = dyn Fn() -> Vec<Ino> + Send + Sync;
 
 /// Receives the attributes of an inode when this node has removed the inode's last name, and again when this node sets its
 /// attributes later. The caller holds the inode's token, so the function must return at once.
@@ -278,6 +285,7 @@ impl FileSystem {
             receivers: Default::default(),
             views: Default::default(),
             on_removal: OnceLock::new(),
+            dead_directories: OnceLock::new(),
         };
         let look_up = disk.for_purpose(Purpose::LookUp).unwrap_or_else(|| disk.clone());
         FileSystem { disk, look_up, state: Arc::new(state), call: None }
@@ -293,6 +301,16 @@ impl FileSystem {
         if self.on_removal.set(tell).is_err() {
             tracing::warn!("the removal callback was set twice; keeping the first one");
         }
+    }
+
+    /// Sets the source of [`FileSystem::dead_directories`]. The first one stays.
+    pub fn learn_dead_directories(&self, list: Box<DeadDirectories>) {
+        let _ = self.dead_directories.set(list);
+    }
+
+    /// See [`DeadDirectories`].
+    pub fn dead_directories(&self) -> Vec<Ino> {
+        self.dead_directories.get().map(|list| list()).unwrap_or_default()
     }
 
     /// Inode number of the root directory.
@@ -346,6 +364,20 @@ impl FileSystem {
             state: self.state.clone(),
             call: Some(Arc::new(Call::new(mount))),
         }
+    }
+
+    /// The same file system for a restore.
+    pub(crate) fn for_restore(&self) -> FileSystem {
+        FileSystem { call: Some(Arc::new(Call::of_restore())), ..self.clone() }
+    }
+
+    fn is_restore(&self) -> bool {
+        self.call().is_some_and(|call| call.is_restore)
+    }
+
+    /// Those of some flags of `chattr` that keep the caller from changing a name.
+    fn barring(&self, flags: u32) -> u32 {
+        if self.is_restore() { 0 } else { flags }
     }
 
     /// The request that this clone serves.

@@ -283,6 +283,10 @@ impl Buckets {
 impl Work<'_> {
     /// Checks the flags of `chattr` and the borders of projects. A file with one name joins the project of its new directory.
     fn permit_rename(&mut self, (from, moved): (Ino, Ino), (to, displaced): (Ino, Option<Ino>), exchange: bool) -> Result<()> {
+        if self.fs.is_restore() {
+            // It moves only directories across a border, and marks them afterwards.
+            return Ok(());
+        }
         self.inode(to)?.refuse_if(IMMUTABLE)?;
         for ino in [from, moved].into_iter().chain(displaced.into_iter().flat_map(|displaced| [to, displaced])) {
             self.inode(ino)?.refuse_if(IMMUTABLE | APPEND_ONLY)?;

@@ -47,7 +47,7 @@ pub enum SetMode {
     Both,
 }
 
-type Attributes = VecMap<Vec<u8>, Bytes>;
+pub(crate) type Attributes = VecMap<Vec<u8>, Bytes>;
 
 /// Decides whether an inode's access control lists can be changed, and whether the change clears set-group-id. It gets the
 /// inode's attributes while the token is held.
@@ -293,7 +293,7 @@ pub(super) struct Changed {
 
 impl Changed {
     /// Writes the inode after a change of its attributes.
-    fn write(self, tx: &mut Transaction<'_>, inode: &Inode) {
+    pub(super) fn write(self, tx: &mut Transaction<'_>, inode: &Inode) {
         let written = inode.write(tx, &self.after);
         self.free(tx, inode, written);
     }
@@ -305,7 +305,7 @@ impl Changed {
 }
 
 /// Changes the attributes of an inode. The caller must write the inode.
-async fn change_attributes(
+pub(super) async fn change_attributes(
     tx: &mut Transaction<'_>,
     inode: &mut Inode,
     change: impl FnOnce(&mut Inode, &mut Attributes) -> Result<()>,

@@ -179,3 +179,34 @@ impl FileSystem {
         work.commit_expendable().await.map(|_| true)
     }
 }
+
+impl FileSystem {
+    /// Makes a directory that a restore has put into another one, and all below it, follow the project there. A directory with a
+    /// project of its own keeps that.
+    pub(crate) async fn join_project(&self, dir: Ino, above: Ino) -> Result<()> {
+        if !self.has_quotas() {
+            return Ok(());
+        }
+        let (from, to) = (self.inode(dir).await?.project, self.inode(above).await?.project);
+        if from == to {
+            return Ok(());
+        }
+        let mut marking = Marking { from, to, marked: 0, inner: BTreeSet::new() };
+        let is_own = self.project_at(dir).await? == Some(from);
+        if is_own {
+            marking.inner.insert(from);
+        }
+        while !is_own && self.mark_tree(dir, &mut marking, &mut |_, _, _| {}).await? {}
+        for inner in marking.inner {
+            let chain = Ledger::open(self, Mode::Shared).await?.chain(to).await?;
+            // Projects must not nest in a circle, or too deeply.
+            let may_move = chain.len() < DEPTH_MAX / 2 && chain.iter().all(|(who, _)| *who != Who::Project(inner));
+            let adopt = |_: &mut Account, inner: &mut Project| {
+                inner.parent = if may_move && (is_own || inner.parent == from) { to } else { inner.parent };
+            };
+            self.recall_shares().await?;
+            let _ = damage(self.change_project(inner, &adopt).await)?;
+        }
+        Ok(())
+    }
+}

@@ -13,7 +13,7 @@ use crate::planted::{self, Bug};
 use crate::store::btree::{self, Rooted};
 use crate::store::extent::{self, RESIDUE};
 use crate::store::history::{History, PORTION, Place, Record};
-use crate::store::inode::{Age, FileKind, Ino, Inode};
+use crate::store::inode::{Age, FileKind, Ino, Inode, RETURNED};
 use crate::store::transaction::{Duty, Source, Transaction};
 use crate::upkeep::check::{Progress, damage};
 use crate::upkeep::gc::{GcReport, skip_in_doubt};
@@ -150,7 +150,7 @@ async fn expire_portion(tx: &mut Transaction<'_>, inode: &mut Inode, from: u64, 
         if !history.records(tx.source(), 0, 1).await?.is_empty() {
             return Ok(None);
         }
-        inode.age.history = None;
+        (inode.age.history, inode.flags) = (None, inode.flags & !RETURNED);
         let unlinked = inode.write_only_after(tx, &[tx.after_block(history.home())]);
         let nodes = history.nodes(tx.source()).await?;
         tx.free_after(object, nodes, unlinked);

@@ -52,11 +52,17 @@ pub struct Call {
     /// Set if the author is a receiver.
     admitted: OnceLock<RoleChanges>,
     is_of_service: AtomicBool,
+    /// A restore passes the limits and borders of quotas, and the flags of `chattr`.
+    pub(crate) is_restore: bool,
 }
 
 impl Call {
     pub(crate) fn new(mount: Option<MountId>) -> Call {
         Call { mount, ..Call::default() }
+    }
+
+    pub(crate) fn of_restore() -> Call {
+        Call { is_restore: true, ..Call::default() }
     }
 
     /// From now on the call accepts only this generation of an inode.

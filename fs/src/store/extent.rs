@@ -11,6 +11,7 @@
 
 use super::btree;
 use super::format::ExtentRecord;
+use super::history::Record;
 use super::inode::Inode;
 use super::transaction::{Source, Transaction};
 use crate::error::{FsError, Result};
@@ -62,6 +63,18 @@ impl Run {
     /// The run's blocks on the disk.
     pub fn extent(&self) -> Extent {
         Extent { start: self.start, len: self.len }
+    }
+
+    /// The blocks of a record about a file's data.
+    pub(crate) fn of(record: &Record) -> Run {
+        Run { at: record.offset, start: record.blocks.start, len: record.blocks.len, unwritten: false }
+    }
+
+    /// Whether some ascending runs have all its blocks, in the same places.
+    pub(crate) fn is_among(&self, runs: &[Run]) -> bool {
+        let inside =
+            runs[runs.partition_point(|run| run.end() <= self.at)..].iter().map_while(|run| run.clip(self.at, self.end()));
+        inside.filter(|part| self.clip(part.at, part.end()) == Some(*part)).map(|part| part.len).sum::<u32>() == self.len
     }
 
     fn is_continued_by(&self, next: &Run) -> bool {

@@ -4,6 +4,7 @@
 //! - A record lives while a snapshot in its range exists. Nothing counts references.
 //! - A record lies within one window. So a search for a block reads only the records of that window.
 //! - No two records have the same place. After a crash, two can serve the same block and snapshot.
+//! - No record owns a block that the live file points to.
 //!
 //! Excludes: when records come (`keep`) and go (`snapshot::expire`).
 
@@ -12,6 +13,7 @@ use super::format::{BODY_LEN, get_u16, get_u32, get_u64};
 use super::inode::{Ino, Inode};
 use super::transaction::{Source, Transaction};
 use crate::error::{FsError, Result};
+use crate::planted::{self, Bug};
 use cluster::BlockNo;
 use cluster::config::{Cut, Snapshots};
 use sld::{After, Content, Extent, Kind, Tag, Write, WriteClass, WriteId};
@@ -34,6 +36,27 @@ pub(crate) enum Place {
     Stays,
     /// The old block was damaged.
     Lost,
+    /// A restore has put the old contents back. The live file owns the blocks, and their tags have the record's [`mark`].
+    Returned,
+}
+
+/// The birth in the tags of blocks to which a restore has returned the contents of a snapshot. Any later write removes it.
+pub(crate) fn mark(generation: u64, snapshot: Cut) -> u32 {
+    generation as u32 ^ snapshot.0
+}
+
+/// The snapshot in the [`mark`] of a tag. It is 0 for an ordinary block of the file.
+pub(crate) fn marked_for(generation: u64, tag: Tag) -> Cut {
+    Cut(generation as u32 ^ tag.birth)
+}
+
+/// Where a snapshot finds the contents of a block that has changed since.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Found {
+    /// In this copy.
+    Copy(BlockNo),
+    /// In the block itself, if its tag has this [`mark`].
+    Returned(u32),
 }
 
 /// Says where some snapshots find a run of blocks.
@@ -55,12 +78,18 @@ impl Record {
 
     /// Whether a snapshot needs the record. One that this node does not know yet may.
     pub(crate) fn is_needed(&self, snapshots: &Snapshots) -> bool {
-        self.last > snapshots.made && !crate::planted::is(crate::planted::Bug::OldView)
-            || snapshots.first_in(self.first..=self.last).is_some()
+        self.last > snapshots.made && !planted::is(Bug::OldView) || snapshots.first_in(self.first..=self.last).is_some()
     }
 
     pub(crate) fn covers(&self, block: BlockNo) -> bool {
         (self.blocks.start..self.blocks.end()).contains(&block)
+    }
+
+    /// The part of the record from one block up to another, if there is one. It does not suit a copy.
+    fn part(&self, start: BlockNo, end: BlockNo) -> Option<Record> {
+        let (start, end) = (start.max(self.blocks.start), end.min(self.blocks.end()));
+        let offset = || self.offset.wrapping_add((start.index - self.blocks.start.index).into());
+        (start < end).then(|| Record { blocks: Extent { start, len: end.index - start.index }, offset: offset(), ..*self })
     }
 
     /// Adds the next block to the record, if its tag continues the run.
@@ -79,7 +108,7 @@ impl Record {
         match self.place {
             Place::Copy(start) => Some((Extent { start, ..self.blocks }, tag(Kind::Kept, self.blocks.start.pack()))),
             Place::Stays => Some((self.blocks, tag(self.kind, self.offset))),
-            Place::Lost => None,
+            Place::Lost | Place::Returned => None,
         }
     }
 
@@ -88,6 +117,7 @@ impl Record {
             Place::Copy(start) => start.pack(),
             Place::Stays => self.blocks.start.pack(),
             Place::Lost => 0,
+            Place::Returned => u64::MAX,
         };
         let (first, last, len) = (self.first.0.to_le_bytes(), self.last.0.to_le_bytes(), (self.blocks.len as u16).to_le_bytes());
         [&first[..], &last, &place.to_le_bytes(), &len, &[self.kind as u8], &self.offset.to_le_bytes()].concat()
@@ -98,6 +128,7 @@ impl Record {
         let place = match BlockNo::unpack(get_u64(value, 8)) {
             place if place == blocks.start => Place::Stays,
             place if place.pack() == 0 => Place::Lost,
+            place if place.pack() == u64::MAX => Place::Returned,
             place => Place::Copy(place.index.checked_add(blocks.len).map(|_| place)?),
         };
         let (first, last, kind) = (Cut(get_u32(value, 0)), Cut(get_u32(value, 4)), Kind::from_u8(*value.get(18)?)?);
@@ -203,18 +234,40 @@ impl History {
         self.visit(source, keys(window, BlockNo::new(window.mirror, window.index + (WINDOW - 1))), show).await
     }
 
-    /// Finds a snapshot's copies of some blocks, which must ascend.
-    pub(crate) async fn copies(&self, source: Source<'_>, blocks: &[BlockNo], snapshot: Cut) -> Result<Vec<Option<BlockNo>>> {
+    /// The records that cover any of some blocks, with their keys.
+    pub(crate) async fn overlapping(&self, source: Source<'_>, blocks: Extent) -> Result<Vec<(u64, Record)>> {
+        let (mut all, mut from) = (Vec::new(), key_of(window_of(blocks.start)));
+        loop {
+            let found = self.records(source, from, PORTION).await?;
+            let next = found.last().filter(|(_, last)| found.len() == PORTION && last.blocks.start < blocks.end());
+            let next = next.and_then(|(key, _)| key.checked_add(1));
+            all.extend(found.into_iter().filter(|(_, record)| record.part(blocks.start, blocks.end()).is_some()));
+            match next {
+                Some(next) => from = next,
+                None => return Ok(all),
+            }
+        }
+    }
+
+    /// Finds a snapshot's contents of some blocks, which must ascend.
+    pub(crate) async fn copies(&self, source: Source<'_>, blocks: &[BlockNo], snapshot: Cut) -> Result<Vec<Option<Found>>> {
         let mut all = Vec::with_capacity(blocks.len());
         for blocks in blocks.chunk_by(|a, b| window_of(*a) == window_of(*b)) {
             let (first, last, mut found) = (blocks[0], blocks[blocks.len() - 1], vec![None; blocks.len()]);
             // A database has many records in a window, but each begins at its own block.
             for keys in [keys(first, last), key_of(window_of(first))..key_of(first)] {
                 let mut note = |record: Record| {
-                    let (Place::Copy(copy), true) = (record.place, record.serves(snapshot)) else { return };
+                    if !record.serves(snapshot) {
+                        return;
+                    }
                     let from = blocks.partition_point(|block| *block < record.blocks.start);
                     for (block, found) in blocks.iter().zip(&mut found).skip(from).take_while(|(b, _)| record.covers(**b)) {
-                        *found = Some(BlockNo::new(copy.mirror, copy.index + (block.index - record.blocks.start.index)));
+                        let skipped = block.index - record.blocks.start.index;
+                        *found = match record.place {
+                            Place::Copy(copy) => Some(Found::Copy(BlockNo::new(copy.mirror, copy.index + skipped))),
+                            Place::Returned => found.or(Some(Found::Returned(mark(self.owner.1, record.first)))),
+                            Place::Stays | Place::Lost => *found,
+                        };
                     }
                 };
                 self.visit(source, keys, &mut note).await?;
@@ -240,6 +293,33 @@ impl History {
             }
         }
         btree::insert(tx, self, free.start, &record.encode(), 0, after).await
+    }
+
+    /// Ends the claims of all records on some blocks that stay where they are. The blocks leak until the file points to them.
+    pub(crate) async fn release(&mut self, tx: &mut Transaction<'_>, blocks: Extent) -> Result<()> {
+        for (key, record) in self.overlapping(tx.source(), blocks).await? {
+            if record.place != Place::Stays {
+                continue;
+            }
+            let gone = Vec::from_iter(btree::remove(tx, self, key, &[]).await?.map(After::Write));
+            for rest in [record.part(record.blocks.start, blocks.start), record.part(blocks.end(), record.blocks.end())] {
+                if let Some(rest) = rest {
+                    self.add(tx, &rest, &gone).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Changes the place in the record of a copy, because the blocks themselves have its contents again. Frees the copy.
+    pub(crate) async fn drop_copy(&mut self, tx: &mut Transaction<'_>, key: u64, record: &Record) -> Result<()> {
+        let returned = Record { place: Place::Returned, ..*record };
+        // The inode has the flag that makes later writes look for this record.
+        let after = [After::DataOf(self.owner.0.object()), After::Block(self.owner.0.block())];
+        let changed = btree::insert(tx, self, key, &returned.encode(), 0, &after).await?;
+        let after = Vec::from_iter((!planted::is(Bug::FreeBeforeReturn)).then_some(After::Write(changed)));
+        record.owned(self.owner.0).into_iter().for_each(|(copy, _)| _ = tx.free_run(self.owner.0.object(), copy, &after));
+        Ok(())
     }
 
     /// A sweep that is late can leave all slots of a block to deleted snapshots.

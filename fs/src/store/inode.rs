@@ -113,6 +113,8 @@ pub const IMMUTABLE: u32 = 64;
 pub const APPEND_ONLY: u32 = 128;
 /// Flag in [`Inode::flags`]: the inode has the accounts of the quotas, and no name.
 pub const LEDGER: u32 = 256;
+/// Flag in [`Inode::flags`]: a restore has put old contents back into blocks of the file, and older snapshots may read them there.
+pub const RETURNED: u32 = 512;
 
 /// An inode's place among the snapshots. Each commit sets it, whatever the operation has in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -165,7 +167,7 @@ impl Payer {
     /// Reads the payer from an inode's block, with the number of blocks that the inode costs.
     pub(crate) fn of(bytes: &[u8]) -> Option<(Payer, u64)> {
         let payer = Payer { project: get_u32(bytes, 164), uid: get_u32(bytes, 28), gid: get_u32(bytes, 32) };
-        let is_charged = Inode::looks_like_one(bytes) && Age::of(bytes).until.is_none() && get_u32(bytes, 112) & LEDGER == 0;
+        let is_charged = Inode::looks_like_one(bytes) && Age::of(bytes).until.is_none() && Inode::flags_in(bytes) & LEDGER == 0;
         is_charged.then(|| (payer, get_u64(bytes, 48).min(BLOCKS_MAX) + 1))
     }
 }
@@ -466,6 +468,11 @@ impl Inode {
         get_u32(bytes, 0) == magic::INODE
     }
 
+    /// Reads only the flags from an inode's block.
+    pub(crate) fn flags_in(bytes: &[u8]) -> u32 {
+        get_u32(bytes, 112)
+    }
+
     /// Decodes an inode from its block.
     ///
     /// # Errors
@@ -515,7 +522,7 @@ impl Inode {
             ctime: time(80),
             btime: time(92),
             data_version: get_u64(bytes, 104),
-            flags: get_u32(bytes, 112),
+            flags: Self::flags_in(bytes),
             subdirs: get_u32(bytes, 116),
             links: get_u32(bytes, 132),
             names: decode_names(bytes.slice(attributes_at + attributes..), &parents),

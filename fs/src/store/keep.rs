@@ -6,10 +6,11 @@
 //!   record could outlive a crash beside the live pointer, and its expiry would free live data.
 //! - The newest version of a history's root implies the inode's pointer to it.
 //! - A freed inode that snapshots need becomes a *removed* one, and keeps its blocks.
+//! - Blocks to which a restore has returned old contents get their copies back before an overwrite, and stay after a free.
 
-use super::btree::Rooted;
-use super::history::{History, Place, Record};
-use super::inode::{Age, Ino, Inode, differs_for_snapshots};
+use super::btree::{self, Rooted};
+use super::history::{History, Place, Record, marked_for};
+use super::inode::{Age, Ino, Inode, RETURNED, differs_for_snapshots};
 use super::transaction::{Source, Transaction, read_each};
 use crate::charges::{Payer, Transfer};
 use crate::error::{FsError, Result};
@@ -30,10 +31,14 @@ pub(super) struct Plan {
     block: Block,
     /// Its age after the operation, unless that removes it.
     age: Age,
+    /// The time of its removal, if it was a removed one before the operation.
+    until: Option<Cut>,
     /// The record for the inode's own block.
     own: Option<Record>,
     /// The old blocks below each write that overwrites some.
     copies: Vec<(usize, Record, Vec<Block>)>,
+    /// The keys of the records of returned blocks that get copies, each with the writes that overwrite such blocks.
+    returned: BTreeMap<u64, Vec<usize>>,
     /// The old blocks among those that each write frees.
     stays: BTreeMap<usize, Vec<Record>>,
     /// The write that frees the inode, if snapshots still need it.
@@ -64,8 +69,24 @@ impl Plan {
         let is_content = !matches!(tag.kind, Kind::Free | Kind::History | Kind::Kept) && tag.owner == self.inode.ino.0;
         let newest = snapshots.all.last()?.number;
         let last = self.age.until.map_or(newest, |until| until.min(newest));
-        let first = snapshots.first_in(snapshots.first_to_see(counter)?.max(self.age.born.next())..=last)?.number;
+        let may_be_marked = place == Place::Stays && self.inode.flags & RETURNED != 0 && !planted::is(Bug::FreeIgnoresReturn);
+        let marked = Some(marked_for(self.inode.generation, tag)).filter(|marked| may_be_marked && *marked != Cut(0));
+        let oldest = snapshots.first_to_see(counter).into_iter().chain(marked).min()?;
+        let first = snapshots.first_in(oldest.max(self.age.born.next())..=last)?.number;
         is_content.then_some(Record { blocks: one(block), first, last, place, kind: tag.kind, offset: tag.offset })
+    }
+
+    /// Adds the copy of one block that a write overwrites.
+    fn add_copy(&mut self, at: usize, record: Record, data: Option<Block>) {
+        // The copy gets its place later.
+        let record = Record { place: if data.is_some() { Place::Copy(BlockNo::default()) } else { Place::Lost }, ..record };
+        if let Some((_, last, all)) = self.copies.last_mut().filter(|(of, last, _)| *of == at && last.last == record.last)
+            && last.absorb(&record)
+        {
+            all.extend(data);
+        } else {
+            self.copies.push((at, record, Vec::from_iter(data)));
+        }
     }
 
     fn needs_history(&self) -> bool {
@@ -114,7 +135,10 @@ impl Transaction<'_> {
 
     /// Returns `None` if the operation only needs its stamps.
     async fn plan(&self, operation: &mut Operation, ino: Ino, block: Block, snapshots: &Snapshots) -> Result<Option<Plan>> {
-        let old = Age::of(&block);
+        let until = Age::of(&block).until;
+        // A revived inode counts as if it had always been there. No name leads to it in the snapshots since its removal.
+        let old = Age { until: until.filter(|_| self.revives != Some(ino)), ..Age::of(&block) };
+        let (block, has_returned) = (old.stamp(&block), Inode::flags_in(&block) & RETURNED != 0);
         let own = || operation.writes.iter().enumerate().filter(|(_, write)| write.object == ino.object());
         let seer = snapshots.first_in(old.since.next()..=snapshots.made).filter(|_| old.until.is_none()).map(|seer| seer.number);
         let freed = own().find(|(_, write)| write.block == ino.block() && write.content == Content::Free).map(|(at, _)| at);
@@ -128,7 +152,8 @@ impl Transaction<'_> {
         let age = if is_changed && old.until.is_none() { Age { since: snapshots.made, ..old } } else { old };
         let newest = snapshots.all.last().map(|newest| newest.number).filter(|newest| *newest > old.born);
         let is_seen = is_changed && newest.is_some() && (freed.is_none() || removal.is_some());
-        let (overwritten, given_up) = if is_seen { self.maybe_old(operation, ino, freed) } else { Default::default() };
+        let (overwritten, given_up) =
+            if is_seen { self.maybe_old(operation, ino, freed, has_returned) } else { Default::default() };
         let own = seer.zip(newest).filter(|_| is_changed).map(|(first, last)| Record {
             blocks: one(ino.block()),
             first,
@@ -137,12 +162,17 @@ impl Transaction<'_> {
             kind: Kind::Inode,
             offset: 0,
         });
-        let needs_plan = own.is_some() || removal.is_some() || !overwritten.is_empty() || !given_up.is_empty();
+        let needs_plan =
+            own.is_some() || removal.is_some() || !overwritten.is_empty() || !given_up.is_empty() || is_seen && has_returned;
         let Some(inode) = needs_plan.then(|| Inode::decode(&block, ino).ok()).flatten() else {
             stamp(operation, ino, age);
             return Ok(None);
         };
-        let mut plan = Plan { inode, block, age, own, copies: Vec::new(), stays: BTreeMap::new(), removal, history: None };
+        let (copies, returned, stays) = Default::default();
+        let mut plan = Plan { inode, block, age, until, own, copies, returned, stays, removal, history: None };
+        if has_returned && !planted::is(Bug::OverwriteIgnoresReturn) {
+            self.read_returned(&mut plan, operation, snapshots).await?;
+        }
         self.read_overwritten(&mut plan, &overwritten, snapshots).await?;
         for (at, blocks) in given_up {
             self.date_freed(&mut plan, at, blocks, snapshots).await?;
@@ -152,14 +182,22 @@ impl Transaction<'_> {
 
     /// The blocks of an inode whose ages the disks must tell: those that writes overwrite, and those that they free.
     #[allow(clippy::type_complexity, reason = "both lists pair a write's number with blocks")]
-    fn maybe_old(&self, operation: &Operation, ino: Ino, end: Option<usize>) -> (Vec<(usize, BlockNo)>, Vec<(usize, Extent)>) {
+    fn maybe_old(
+        &self,
+        operation: &Operation,
+        ino: Ino,
+        end: Option<usize>,
+        has_returned: bool,
+    ) -> (Vec<(usize, BlockNo)>, Vec<(usize, Extent)>) {
         let (mut overwritten, mut freed, mut written) = (Vec::new(), Vec::<(usize, Extent)>::new(), BTreeSet::new());
         for (at, write) in operation.writes.iter().enumerate().take(end.unwrap_or(usize::MAX)) {
             if write.object != ino.object() || write.block == ino.block() || write.class == WriteClass::FreshData {
                 continue;
             }
-            let old = self.disk().maybe_old(extent(write)).into_iter().flat_map(Extent::blocks);
-            for block in old.filter(|block| !self.has_allocated(*block)) {
+            // Returned blocks are old, although this node has written them.
+            let is_any_old = has_returned && write.content == Content::Free;
+            let old = if is_any_old { vec![extent(write)] } else { self.disk().maybe_old(extent(write)) };
+            for block in old.into_iter().flat_map(Extent::blocks).filter(|block| !self.has_allocated(*block)) {
                 match freed.last_mut() {
                     _ if write.content != Content::Free => overwritten.extend(written.insert(block).then_some((at, block))),
                     _ if written.contains(&block) => {}
@@ -176,16 +214,34 @@ impl Transaction<'_> {
         let unknown = Tag { kind: Kind::Data, owner: plan.inode.ino.0, ..Tag::default() };
         for ((at, block), read) in blocks.iter().zip(reads) {
             let dated = read.as_ref().map_or((unknown, 0), |read| (read.tag, read.version.counter()));
-            // The copy gets its place later.
-            let place = if read.is_ok() { Place::Copy(BlockNo::default()) } else { Place::Lost };
-            let Some(record) = plan.record(snapshots, *block, dated, place) else { continue };
-            let data = read.ok().map(|read| read.data);
-            if let Some((_, last, all)) = plan.copies.last_mut().filter(|(of, ..)| of == at)
-                && last.absorb(&record)
-            {
-                all.extend(data);
-            } else {
-                plan.copies.push((*at, record, Vec::from_iter(data)));
+            if let Some(record) = plan.record(snapshots, *block, dated, Place::Lost) {
+                plan.add_copy(*at, record, read.ok().map(|read| read.data));
+            }
+        }
+        Ok(())
+    }
+
+    /// Plans copies for the whole records of the returned blocks that an operation overwrites.
+    async fn read_returned(&self, plan: &mut Plan, operation: &Operation, snapshots: &Snapshots) -> Result<()> {
+        let Some(history) = History::of(self.source(), &plan.inode).await? else { return Ok(()) };
+        let object = plan.inode.object();
+        let overwrites = |(_, write): &(usize, &Write)| (write.object, write.class) == (object, WriteClass::OverwrittenData);
+        for (at, write) in operation.writes.iter().enumerate().filter(overwrites) {
+            for (key, record) in history.overlapping(self.source(), extent(write)).await? {
+                if record.place != Place::Returned || !record.is_needed(snapshots) {
+                    continue;
+                }
+                let writes = plan.returned.entry(key).or_default();
+                writes.push(at);
+                if writes.len() > 1 {
+                    continue;
+                }
+                let blocks = Vec::from_iter(record.blocks.blocks());
+                for ((block, n), read) in blocks.iter().zip(0..).zip(read_each(self.disk(), &blocks).await?) {
+                    let data = read.ok().filter(|read| marked_for(plan.inode.generation, read.tag) == record.first);
+                    let record = Record { blocks: one(*block), offset: record.offset.wrapping_add(n), ..record };
+                    plan.add_copy(at, record, data.map(|read| read.data));
+                }
             }
         }
         Ok(())
@@ -218,6 +274,11 @@ impl Transaction<'_> {
             for (at, record, data) in std::mem::take(&mut plan.copies) {
                 let records = self.copy(plan, record, &data).await?;
                 before.entry(at).or_default().extend(records.into_iter().filter(|_| !planted::is(Bug::OverwriteBeforeRecord)));
+            }
+            for (key, writes) in std::mem::take(&mut plan.returned) {
+                let (history, copies) = (plan.history.as_mut().ok_or(FsError::Stale)?, before.entry(writes[0]).or_default());
+                let gone = btree::remove(self, history, key, copies).await?.map(After::Write);
+                writes.into_iter().for_each(|at| before.entry(at).or_default().extend(gone));
             }
         }
         let mut ids: Vec<Vec<WriteId>> = Vec::with_capacity(original.writes.len());
@@ -258,7 +319,8 @@ impl Transaction<'_> {
         if after.is_empty() {
             after.push(After::Write(self.push(history.write_root(&[]))));
         }
-        let Plan { inode, age, block, .. } = &*plan;
+        // A removed inode must not return before its entry.
+        let (Plan { inode, block, .. }, age) = (&*plan, Age { until: plan.until, ..plan.age });
         let pointer = self.write(inode.object(), inode.ino.block(), age.stamp(block), inode.tag(age.kind(), 0), &after);
         if is_new && !planted::is(Bug::RecordBeforePointer) {
             self.push(history.write_root(&[After::Write(pointer)]));

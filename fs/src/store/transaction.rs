@@ -8,6 +8,7 @@
 //! Excludes: tokens (the caller holds them), and the meaning of the blocks.
 
 use super::call::Call;
+use super::inode::Ino;
 use super::shares::Shares;
 use crate::charges::Transfer;
 use crate::error::{FsError, Result};
@@ -88,6 +89,8 @@ pub struct Transaction<'a> {
     shares: Option<&'a Shares>,
     call: Option<&'a Call>,
     duty: Duty,
+    /// The removed inode that the transaction brings back.
+    pub(crate) revives: Option<Ino>,
 }
 
 /// The rules that a commit must follow.
@@ -97,7 +100,7 @@ pub(crate) enum Duty {
     Program,
     /// The same without the limits.
     Upkeep,
-    /// Like `Upkeep`, for a removal or a truncation. It may take the last free blocks.
+    /// Like `Upkeep`, for a removal, a truncation or a restore. It may take the last free blocks.
     Removal,
     /// It only keeps old blocks, because the ledger may be damaged too. A count follows.
     Repair,
@@ -119,6 +122,7 @@ impl<'a> Transaction<'a> {
             shares: None,
             call: None,
             duty: Duty::Program,
+            revives: None,
         }
     }
 
@@ -127,6 +131,9 @@ impl<'a> Transaction<'a> {
     pub(crate) fn charged(disk: &'a dyn Disk, features: u64, shares: &'a Shares, call: Option<&'a Call>) -> Self {
         let mut tx = Transaction::new(disk);
         (tx.features, tx.shares, tx.call) = (features, Some(shares), call);
+        if call.is_some_and(|call| call.is_restore) {
+            tx.duty = Duty::Removal;
+        }
         tx
     }
 

@@ -385,7 +385,7 @@ impl<'a> Pair<'a> {
 
 impl FileSystem {
     /// Fails if one of these snapshots is deleted. Its inodes then vanish one by one, and would look like removed ones.
-    pub(super) fn require_snapshots(&self, numbers: &[Cut]) -> Result<()> {
+    pub(crate) fn require_snapshots(&self, numbers: &[Cut]) -> Result<()> {
         let all = self.disk().snapshots();
         numbers.iter().try_for_each(|number| all.first_in(*number..=*number).map(drop).ok_or(FsError::Stale))
     }

@@ -9,7 +9,7 @@ use crate::ops::{FileSystem, Work};
 use crate::planted::{self, Bug};
 use crate::store::extent::Run;
 use crate::store::format::FILE_SIZE_MAX;
-use crate::store::history::{History, Place, Record};
+use crate::store::history::{History, Place, Record, marked_for};
 use crate::store::inode::{EMPTIED, FileKind, Ino, Inode, MENDED};
 use crate::store::transaction::Source;
 use crate::store::{btree, extent};
@@ -108,14 +108,15 @@ impl FileSystem {
                 found.insert(*ino, Found { before, kept, runs: Vec::new(), is_partial: false });
             }
         }
-        let mut sweep = Sweep::new(self.disk());
+        // An inode that a repair has replaced may have a mark in its generation.
+        let (mut sweep, marks) = (Sweep::new(self.disk()), (u64::from(self.disk().snapshots().made.0) + 1).next_power_of_two());
         while !found.is_empty()
             && let Some(batch) = sweep.next(self.disk()).await?
         {
             for (start, tag) in batch.into_iter().filter(|(_, tag)| tag.kind == Kind::Data) {
                 let Some(Found { before, kept, runs, .. }) = found.get_mut(&Ino(tag.owner)) else { continue };
                 // A crash may have leaked blocks of an earlier inode with the same number.
-                let is_own = [before.generation as u32, BIRTH_UNKNOWN].contains(&tag.birth)
+                let is_own = (tag.birth == BIRTH_UNKNOWN || u64::from(marked_for(before.generation, tag).0) < marks)
                     && kept.range(..=start).next_back().is_none_or(|(_, end)| *end <= start);
                 match runs.last_mut() {
                     _ if !is_own || tag.offset > FILE_SIZE_MAX / BLOCK_SIZE as u64 => {}

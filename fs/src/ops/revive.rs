@@ -1,0 +1,201 @@
+//! A restore's changes of names and inodes: it brings removed inodes back, gives them their names, and sets all attributes at once.
+//!
+//! A removed inode still has its last parent record. If it gets that name back, the entry takes the old sequence number. The inode then
+//! does not change, so it needs no copy.
+//!
+//! Invariant: a removed inode returns after its entry, or without any record. So a crash puts nothing into `lost+found`.
+//!
+//! Excludes: contents (`data::point_back`), and the choice of the inodes (`restore`).
+
+use super::time::next_timestamp;
+use super::{FileSystem, Locks, Work, load_even_removed, xattr};
+use crate::error::{FsError, Result};
+use crate::planted::{self, Bug};
+use crate::store::directory::Entry;
+use crate::store::inode::{APPEND_ONLY, IMMUTABLE, Ino, Inode, Parent};
+use crate::store::parents;
+use crate::store::transaction::Source;
+use nix::libc;
+use sld::{After, Mode};
+
+/// The attributes that a restore brings back, besides the extended ones and the access time.
+fn essence(inode: &Inode) -> impl PartialEq + use<> {
+    (inode.mode, inode.uid, inode.gid, inode.mtime, inode.flags & (IMMUTABLE | APPEND_ONLY))
+}
+
+/// The attributes that all kernels must learn at once.
+fn rights(inode: &Inode) -> impl PartialEq + use<> {
+    (inode.mode & (libc::S_ISUID | libc::S_ISGID | libc::S_ISVTX), inode.uid, inode.gid, inode.flags & (IMMUTABLE | APPEND_ONLY))
+}
+
+/// An inode of a snapshot, with its extended attributes.
+pub(crate) struct Model {
+    pub(crate) inode: Inode,
+    xattrs: xattr::Attributes,
+}
+
+impl Model {
+    pub(crate) async fn read(view: &FileSystem, ino: Ino) -> Result<Model> {
+        let inode = view.inode(ino).await?;
+        Ok(Model { xattrs: xattr::all(Source::disk(view.disk()), &inode).await?, inode })
+    }
+
+    /// Whether an inode has the same attributes.
+    pub(crate) async fn matches(&self, source: Source<'_>, inode: &Inode) -> Result<bool> {
+        Ok(essence(inode) == essence(&self.inode) && xattr::all(source, inode).await? == self.xattrs)
+    }
+}
+
+impl Work<'_> {
+    /// Reads an inode that may be a removed one. Returns whether it is, and the transaction then revives it.
+    async fn load_to_revive(&mut self, ino: Ino, generation: u64) -> Result<bool> {
+        let mut inode = load_even_removed(self.tx.source(), ino).await?;
+        if inode.generation != generation {
+            return Err(FsError::Stale);
+        }
+        self.tx.revives = inode.age.until.take().map(|_| ino);
+        self.inodes.insert(ino, inode);
+        Ok(self.tx.revives.is_some())
+    }
+
+    /// Drops all parent records of a loaded inode. The caller must write it.
+    async fn drop_records(&mut self, ino: Ino) -> Result<parents::Change> {
+        let (inode, mut all) = (self.inodes.get_mut(&ino).ok_or(FsError::Stale)?, parents::Change::default());
+        for record in parents::all(self.tx.source(), inode).await? {
+            let change = parents::remove(&mut self.tx, inode, record).await?.unwrap_or_default();
+            all.after.extend(change.after);
+            all.free.extend(change.free);
+        }
+        Ok(all)
+    }
+}
+
+impl FileSystem {
+    /// Opens a file, and brings it back without a name if it is a removed one. The caller must close it.
+    pub(crate) async fn open_even_removed(&self, ino: Ino, generation: u64) -> Result<()> {
+        self.again(async || {
+            let mut work = self.begin(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+            if work.load_to_revive(ino, generation).await? {
+                let change = work.drop_records(ino).await?;
+                let inode = work.inodes.get(&ino).ok_or(FsError::Stale)?;
+                let write = inode.write(&mut work.tx, &change.after);
+                work.tx.free_after(ino.object(), change.free, write);
+            }
+            let _held = work.commit().await?;
+            self.count_open(ino);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Gives a name to a file, or to a directory that has none. Either may be a removed one. It takes the name from `replaced`, which
+    /// must be no directory.
+    ///
+    /// # Errors
+    /// `Exists` if another inode has the name, or the directory has one; `Stale` if the inode is gone; those of `link`.
+    pub(crate) async fn give_name(&self, dir: Ino, name: &[u8], inode: (Ino, u64), replaced: Option<(Ino, u64)>) -> Result<()> {
+        let orphans = self.again(|| self.try_give_name(dir, name, inode, replaced)).await?;
+        self.free_later(orphans).await;
+        Ok(())
+    }
+
+    async fn try_give_name(
+        &self,
+        dir: Ino,
+        name: &[u8],
+        (ino, generation): (Ino, u64),
+        replaced: Option<(Ino, u64)>,
+    ) -> Result<Vec<Ino>> {
+        let mut locks = Locks::new([(dir.object(), Mode::Exclusive), (ino.object(), Mode::Exclusive)]);
+        let (mut work, resolved) = loop {
+            let mut work = self.begin(&mut locks).await?;
+            work.load_dir(dir).await?;
+            match work.resolve_damaged(dir, name, Mode::Exclusive).await? {
+                Some(resolved) => break (work, resolved),
+                None => locks.need(work.needs),
+            }
+        };
+        match resolved.winner().map(|winner| (winner.ino, winner.generation)) {
+            Some(winner) if winner == (ino, generation) => return Ok(Vec::new()),
+            Some(winner) if Some(winner) != replaced => return Err(FsError::Exists),
+            _ => {}
+        }
+        let (is_removed, project) = (work.load_to_revive(ino, generation).await?, work.inode(dir)?.project);
+        let (mut bucket, now) = (resolved.bucket.clone(), self.now());
+        resolved.settle(&mut bucket);
+        let inode = work.inode(ino)?;
+        let is_directory = inode.is_directory();
+        if is_directory && !is_removed && !inode.is_orphan() {
+            return Err(FsError::Exists);
+        }
+        let is_free = |seq| resolved.bucket.entries.iter().all(|entry| entry.seq != seq);
+        let fits =
+            |old: &Parent| is_removed && inode.links == 1 && (old.dir, old.hash) == (dir.0, resolved.hash) && is_free(old.seq);
+        let old = inode.parents.first().copied().filter(fits);
+        let record = old.unwrap_or(Parent { dir: dir.0, hash: resolved.hash, seq: resolved.counter + 1 });
+        let counter = resolved.counter.max(record.seq);
+
+        // Rule 4: a flagged entry, then the inode, and then the entry without its flag.
+        bucket.add(Entry::new(inode, record.seq, true, name))?;
+        let mut before = work.before_entry(dir, now, is_directory)?;
+        before.extend(resolved.judged().chain(work.name_of_dir(dir)));
+        let tentative = work.put(dir, resolved.hash, &bucket, counter, &before).await?;
+        let mut change = if is_removed && old.is_none() { work.drop_records(ino).await? } else { parents::Change::default() };
+        let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
+        if old.is_none() {
+            let added = parents::add(&mut work.tx, inode, record, name).await?;
+            change.after.extend(added.after);
+            change.free.extend(added.free);
+            inode.ctime = next_timestamp(now, inode.ctime);
+        }
+        if !is_directory {
+            inode.project = project;
+        }
+        change.after.extend((!planted::is(Bug::RevivalBeforeEntry)).then_some(After::Write(tentative)));
+        change.after.extend(self.name_blocks(ino).into_iter().map(After::Block));
+        let commit = inode.write(&mut work.tx, &change.after);
+        work.tx.free_after(ino.object(), change.free, commit);
+
+        // Rule 6: one write removes the displaced entry and clears the flag. The displaced inode then loses its record.
+        bucket.remove(name, &Vec::from_iter(resolved.valid.iter().chain(&resolved.damaged).map(|entry| entry.seq)));
+        bucket.flag(name, record.seq, false);
+        let entry = work.put(dir, resolved.hash, &bucket, counter, &[After::Write(commit)]).await?;
+        work.after_entry(dir, now, 0, entry)?;
+        let mut orphans = Vec::new();
+        for displaced in &resolved.valid {
+            orphans.extend(work.drop_record(displaced.ino, displaced.record(dir, resolved.hash), now, entry).await?);
+        }
+        let entry_block = work.tx.block_of(entry);
+        let _held = work.commit().await?;
+        self.remember_name(ino, entry_block);
+        self.forget_nameless(ino);
+        Ok(orphans)
+    }
+
+    /// Gives an inode the attributes of a model. Returns whether that has changed its owner, its special bits or its flags.
+    pub(crate) async fn take_attributes(&self, ino: Ino, model: &Model) -> Result<bool> {
+        self.again(|| self.try_take_attributes(ino, model)).await
+    }
+
+    async fn try_take_attributes(&self, ino: Ino, model: &Model) -> Result<bool> {
+        let (_tokens, mut inode) = self.load_to_change(ino).await?;
+        let (mut tx, before, old) = (self.transaction(), rights(&inode), &model.inode);
+        if inode.kind() != old.kind() {
+            return Err(FsError::Stale);
+        }
+        if model.matches(tx.source(), &inode).await? {
+            return Ok(false);
+        }
+        let replace = |_: &mut Inode, all: &mut xattr::Attributes| {
+            all.clone_from(&model.xattrs);
+            Ok(())
+        };
+        let changed = xattr::change_attributes(&mut tx, &mut inode, replace).await?;
+        (inode.mode, inode.uid, inode.gid, inode.atime, inode.mtime) = (old.mode, old.uid, old.gid, old.atime, old.mtime);
+        inode.flags = inode.flags & !(IMMUTABLE | APPEND_ONLY) | old.flags & (IMMUTABLE | APPEND_ONLY);
+        inode.ctime = next_timestamp(self.now(), inode.ctime);
+        changed.write(&mut tx, &inode);
+        tx.commit().await?;
+        Ok(rights(&inode) != before)
+    }
+}

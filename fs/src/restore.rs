@@ -1,0 +1,37 @@
+//! Makes a part of the live file system equal to a snapshot.
+//!
+//! - `plan` compares the snapshot with one of the present, and adds up the space that the restore needs. It changes nothing.
+//! - `apply` carries the plan out, one file after the other. A failure concerns only its own file.
+//! - `contents` finds the blocks of one file that differ.
+//!
+//! Invariants:
+//! - A restore reaches inodes by their numbers, so it follows no link.
+//! - It removes or replaces only the names that the snapshot of the present has.
+//! - Names come before names go. What a failed file would have replaced stays.
+//! - A restore can stop anywhere. The next one compares anew, so it needs no state.
+//!
+//! Excludes: the single changes, and their order on the disks (`ops::revive`, `ops::data::point_back`).
+
+mod apply;
+mod contents;
+mod plan;
+
+pub use apply::Restored;
+pub use plan::{Counts, Plan};
+
+use crate::store::inode::Ino;
+use std::collections::BTreeSet;
+
+/// What a restore may do, and what it must pay for.
+#[derive(Clone, Debug, Default)]
+pub struct Means {
+    /// Whether it may revive removed inodes, and point back at old blocks. All nodes must know that.
+    pub points_back: bool,
+    /// Whether the snapshot of the present stays.
+    pub keeps_present: bool,
+    /// The removed directories that must not return. See [`crate::ops::DeadDirectories`].
+    pub dead: BTreeSet<Ino>,
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,393 @@
+//! Carries out a plan: it gives each name its inode from the top down, removes the other names, and then dates the directories.
+//!
+//! A file that has no name gets its contents and attributes before its name. So no program sees it half restored.
+
+use super::contents::{BS, Old, Steps};
+use super::plan::{Above, Extra, Id, Item, Plan, Way, may_have_changed};
+use crate::error::{FsError, Result, present};
+use crate::ops::data::{Allocate, At};
+use crate::ops::{Caller, FileSystem, Flags, Model, NewNode, RenameFlags, load_even_removed};
+use crate::snapshot::REQUEST_INODES;
+use crate::store::extent::Run;
+use crate::store::history::Record;
+use crate::store::inode::{FileKind, Ino};
+use crate::store::transaction::Source;
+use crate::transfer::record::Path;
+use crate::upkeep::check::Progress;
+use bytes::Bytes;
+use cluster::BoxFuture;
+use sld::{DiskError, FlushTarget, Mode};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+/// The restore frees the copies of returned blocks when it has this many. It needs room for both until then.
+pub(super) const RETURN_BLOCKS: u64 = if cfg!(test) { 8 } else { 1024 };
+/// The most blocks, and the most runs, that a file gets back in one operation.
+const POINTED_MAX: (u64, usize) = (4096, 64);
+/// The number of failures that a result names.
+const FAILURES_MAX: usize = 100;
+const ROOT: Caller = Caller { uid: 0, gid: 0, pid: 0, umask: 0 };
+
+/// The result of a restore.
+#[derive(Debug, Default)]
+pub struct Restored {
+    /// The number of names that are not as in the snapshot.
+    pub failed: u64,
+    /// The first of these, with the reasons.
+    pub failures: Vec<(Path, FsError)>,
+    /// The inodes in use whose owners, special bits or flags have changed. All kernels must learn that.
+    pub reowned: Vec<Ino>,
+}
+
+struct Restorer<'a> {
+    fs: FileSystem,
+    then: Arc<FileSystem>,
+    plan: &'a Plan,
+    /// The live directory of each item that has one.
+    dirs: BTreeMap<usize, Ino>,
+    /// The directories that must move or go, with their places.
+    places: BTreeMap<Ino, (Ino, Bytes)>,
+    /// The live inodes of the files that have several names in the snapshot.
+    linked: BTreeMap<Ino, (Ino, u64)>,
+    /// The inodes that keep their present names, because of a failure.
+    spared: BTreeSet<Ino>,
+    /// The records whose contents have returned, and the number of their blocks.
+    returned: (BTreeMap<Ino, Vec<Record>>, u64),
+    result: Restored,
+}
+
+impl Restorer<'_> {
+    /// Notes the failure of one name. Returns an error that ends the whole restore.
+    fn note(&mut self, place: Above, error: FsError) -> Result<()> {
+        if matches!(error, FsError::Disk(DiskError::Lost | DiskError::Shutdown)) {
+            return Err(error);
+        }
+        self.fs.require_snapshots(&[self.plan.snapshot.number])?;
+        self.result.failed += 1;
+        if self.result.failures.len() < FAILURES_MAX {
+            self.result.failures.push((self.plan.path(place), error));
+        }
+        Ok(())
+    }
+
+    async fn drop_copies(&mut self) -> Result<()> {
+        let all = std::mem::take(&mut self.returned).0;
+        if !all.is_empty() {
+            // One flush serves all files.
+            let _ = self.fs.disk().flush_quietly(&Vec::from_iter(all.keys().map(|ino| FlushTarget::Object(ino.object())))).await;
+        }
+        for (ino, records) in all {
+            present(self.fs.drop_copies(ino, &records).await)?;
+        }
+        Ok(())
+    }
+
+    async fn copy(&self, ino: Ino, model: &Model, blocks: Range<u64>) -> Result<()> {
+        let (step, end) = (u64::from(sld::RUN_MAX) * BS, model.inode.size.min(blocks.end * BS));
+        for at in (blocks.start * BS..end).step_by(step as usize) {
+            let data = self.then.read_unnoticed(model.inode.ino, at, step.min(end - at) as u32).await?;
+            self.fs.write(ino, At::Offset(at), data.into_payload(), false).await?;
+        }
+        Ok(())
+    }
+
+    async fn take_steps(&mut self, ino: Ino, model: &Model, steps: Steps) -> Result<()> {
+        let Steps { punched, pointed, returned, mut copied, .. } = steps;
+        for blocks in punched {
+            self.fs.allocate(ino, Allocate::Punch, blocks.start * BS, (blocks.end - blocks.start) * BS, true).await?;
+        }
+        let parts =
+            |run: Run| (run.at..run.end()).step_by(POINTED_MAX.0 as usize).filter_map(move |at| run.clip(at, at + POINTED_MAX.0));
+        let mut pointed = &Vec::from_iter(pointed.into_iter().flat_map(parts))[..];
+        while !pointed.is_empty() {
+            let mut blocks = 0;
+            let fits = |run: &&Run| {
+                blocks += u64::from(run.len);
+                blocks <= POINTED_MAX.0
+            };
+            let (some, rest) = pointed.split_at(pointed.iter().take(POINTED_MAX.1).take_while(fits).count());
+            copied.extend(self.fs.point_back(ino, some, &self.plan.snapshot).await?.iter().map(|run| run.at..run.end()));
+            pointed = rest;
+        }
+        for record in returned {
+            let contents = self.then.disk().read_many(ino.object(), &Vec::from_iter(record.blocks.blocks())).await?;
+            if !self.fs.return_contents(ino, &record, &contents.concat().into()).await? {
+                copied.push(record.offset..Run::of(&record).end());
+                continue;
+            }
+            self.returned.0.entry(ino).or_default().push(record);
+            self.returned.1 += u64::from(record.blocks.len);
+            if self.returned.1 >= RETURN_BLOCKS {
+                self.drop_copies().await?;
+            }
+        }
+        for blocks in copied {
+            self.copy(ino, model, blocks).await?;
+        }
+        Ok(())
+    }
+
+    /// The steps for an inode that may be a removed one. `None` if it equals its model.
+    async fn difference(&self, old: &Old<'_>, model: &Model) -> Result<Option<Steps>> {
+        let (ino, source) = (model.inode.ino, Source::disk(self.fs.disk()));
+        self.fs
+            .again(async || {
+                let _tokens = self.fs.tokens(&[(ino.object(), Mode::Shared)]).await?;
+                let now = load_even_removed(source, ino).await?;
+                let steps = old.steps_for(source, &now, self.plan.means.points_back).await?;
+                let is_same = steps.is_empty() && now.size == model.inode.size && model.matches(source, &now).await?;
+                Ok((!is_same).then_some(steps))
+            })
+            .await
+    }
+
+    /// Gives an open inode its old contents and attributes.
+    async fn revert(&mut self, old: &Old<'_>, model: &Model, mut steps: Steps) -> Result<()> {
+        let (ino, now) = (model.inode.ino, self.fs.inode(model.inode.ino).await?);
+        let is_resized = now.size != model.inode.size;
+        let is_lifted = (is_resized || !steps.is_empty()) && Flags::of(&now) != Flags::default();
+        if is_lifted {
+            self.fs.set_flags(ino, Flags::default()).await?;
+        }
+        let filled = async {
+            if is_resized {
+                self.fs.truncate(ino, model.inode.size).await?;
+                self.fs.again(|| self.fs.trim(ino, usize::MAX)).await?;
+                steps = self.difference(old, model).await?.unwrap_or_default();
+            }
+            self.take_steps(ino, model, steps).await?;
+            self.fs.take_attributes(ino, model).await
+        };
+        let is_reowned = filled.await;
+        if is_lifted && is_reowned.is_err() {
+            self.fs.set_flags(ino, Flags::of(&now)).await?;
+        }
+        self.result.reowned.extend((is_reowned? && !now.is_orphan()).then_some(ino));
+        Ok(())
+    }
+
+    /// Moves the inode that has an item's name out of the way, if it is a directory or `moves_files` is set. Returns its new name.
+    async fn make_way(&mut self, dir: Ino, item: &Item, moves_files: bool) -> Result<Option<Bytes>> {
+        let Some(now) = item.now.filter(|now| now.is_directory() || moves_files) else { return Ok(None) };
+        if self.fs.leads_to(dir, &item.name).await? != Some(now.key()) {
+            return Ok(None);
+        }
+        let aside = Bytes::from(format!(".pulsar-restore.{}.{}", now.ino.0, self.plan.snapshot.number.0));
+        self.fs.rename(&ROOT, dir, &item.name, dir, &aside, RenameFlags::NoReplace).await?;
+        self.places.insert(now.ino, (dir, aside.clone()));
+        Ok(Some(aside))
+    }
+
+    /// Gives an item its name through `place`. What had the name gets it back after a failure.
+    async fn instead<T>(&mut self, dir: Ino, item: &Item, moves_files: bool, place: BoxFuture<'_, Result<T>>) -> Result<T> {
+        let aside = self.make_way(dir, item, moves_files).await?;
+        let placed = place.await;
+        match aside.zip(item.now) {
+            Some((aside, now)) if placed.is_err() => {
+                self.fs.rename(&ROOT, dir, &aside, dir, &item.name, RenameFlags::NoReplace).await?;
+                self.places.insert(now.ino, (dir, item.name.clone()));
+            }
+            Some((aside, now)) if !now.is_directory() => self.fs.unlink(&ROOT, dir, &aside).await?,
+            _ => {}
+        }
+        placed
+    }
+
+    async fn give_name(&mut self, dir: Ino, item: &Item, inode: (Ino, u64)) -> Result<()> {
+        let (fs, replaced) = (self.fs.clone(), item.now.filter(|now| !now.is_directory()).map(Id::key));
+        self.instead(dir, item, false, Box::pin(fs.give_name(dir, &item.name, inode, replaced))).await
+    }
+
+    /// Makes a new inode for an item.
+    async fn make(&mut self, dir: Ino, item: &Item) -> Result<(Ino, u64)> {
+        let (fs, model) = (self.fs.clone(), Model::read(&self.then, item.old.ino).await?);
+        let made = if item.old.kind == FileKind::File {
+            let steps =
+                Old::read(Source::disk(self.then.disk()), &model.inode, self.plan.snapshot.number).await?.steps_for_copy();
+            let made = fs.make_nameless(&ROOT, dir, 0o600).await?;
+            let named = async {
+                fs.truncate(made.ino, model.inode.size).await?;
+                self.take_steps(made.ino, &model, steps).await?;
+                fs.take_attributes(made.ino, &model).await?;
+                self.give_name(dir, item, (made.ino, made.generation)).await
+            };
+            named.await.and(fs.close(made.ino).await).map(|()| made)?
+        } else {
+            let target = if item.old.kind == FileKind::Symlink { self.then.read_link(item.old.ino).await? } else { Bytes::new() };
+            let node = match item.old.kind {
+                FileKind::Directory => NewNode::Directory,
+                FileKind::Symlink => NewNode::Symlink(&target),
+                kind => NewNode::Special { kind, rdev: model.inode.rdev },
+            };
+            let made = self.instead(dir, item, true, fs.make(&ROOT, dir, &item.name, node, 0o700)).await?;
+            fs.take_attributes(made.ino, &model).await.map(|_| made)?
+        };
+        if !item.old.is_directory() && model.inode.links > 1 {
+            self.linked.insert(item.old.ino, (made.ino, made.generation));
+        }
+        Ok((made.ino, made.generation))
+    }
+
+    async fn restore_file(&mut self, dir: Ino, item: &Item) -> Result<()> {
+        let (ino, fs) = (item.old.ino, self.fs.clone());
+        if let Some(linked) = self.linked.get(&ino) {
+            return self.give_name(dir, item, *linked).await;
+        }
+        let read = async || {
+            let _tokens = fs.tokens(&[(ino.object(), Mode::Shared)]).await?;
+            present(load_even_removed(Source::disk(fs.disk()), ino).await)
+        };
+        let now = if item.way == Way::Copy { None } else { fs.again(read).await? };
+        // An earlier item may have taken the inode's last name.
+        let is_usable = |now: &crate::Inode| self.plan.means.points_back || now.age.until.is_none() && !now.is_orphan();
+        let Some(now) = now.filter(|now| now.generation == item.old.generation && is_usable(now)) else {
+            return self.make(dir, item).await.map(drop);
+        };
+        if may_have_changed(&now, &self.plan.snapshot) {
+            let (then, model) = (self.then.clone(), Model::read(&self.then, ino).await?);
+            let old = Old::read(Source::disk(then.disk()), &model.inode, self.plan.snapshot.number).await?;
+            if self.difference(&old, &model).await?.is_some() {
+                // Nobody frees the blocks of an open file. So the steps must come from after the open.
+                fs.open_even_removed(ino, item.old.generation).await?;
+                let named = async {
+                    let steps = self.difference(&old, &model).await?.unwrap_or_default();
+                    self.revert(&old, &model, steps).await?;
+                    self.give_name(dir, item, item.old.key()).await
+                };
+                return named.await.and(fs.close(ino).await);
+            }
+        }
+        self.give_name(dir, item, item.old.key()).await
+    }
+
+    /// Puts a directory in its place, and returns its live inode.
+    async fn restore_directory(&mut self, dir: Ino, item: &Item) -> Result<Ino> {
+        let (ino, fs) = (item.old.ino, self.fs.clone());
+        match item.way {
+            Way::Copy => return self.make(dir, item).await.map(|(ino, _)| ino),
+            Way::Revive => self.give_name(dir, item, item.old.key()).await?,
+            Way::Move => {
+                let (from, name) = self.places.get(&ino).cloned().ok_or(FsError::NotFound)?;
+                if fs.leads_to(from, &name).await? != Some(item.old.key()) {
+                    return Err(FsError::NotFound);
+                }
+                self.instead(dir, item, true, fs.rename(&ROOT, from, &name, dir, &item.name, RenameFlags::NoReplace)).await?;
+                self.places.remove(&ino);
+            }
+            _ => return Ok(item.now.unwrap_or(item.old).ino),
+        }
+        fs.join_project(ino, dir).await?;
+        // The files that come back must not lie open meanwhile.
+        self.date_directory(ino, item).await.map(|()| ino)
+    }
+
+    async fn date_directory(&mut self, ino: Ino, item: &Item) -> Result<()> {
+        let is_reowned = self.fs.take_attributes(ino, &Model::read(&self.then, item.old.ino).await?).await?;
+        self.result.reowned.extend(is_reowned.then_some(ino));
+        Ok(())
+    }
+
+    async fn restore_item(&mut self, at: usize) -> Result<()> {
+        let item = &self.plan.items[at];
+        let dir = if at == 0 { Some(Ino::default()) } else { self.dirs.get(&item.above).copied() };
+        let done = match (dir, &item.way) {
+            // The failure of its directory stands for it.
+            (None, _) => Ok(()),
+            (_, Way::Fail(error)) => Err(FsError::clone(error)),
+            (Some(dir), _) if item.old.is_directory() => {
+                Box::pin(self.restore_directory(dir, item)).await.map(|ino| _ = self.dirs.insert(at, ino))
+            }
+            (Some(dir), _) => Box::pin(self.restore_file(dir, item)).await,
+        };
+        if dir.is_none() || done.is_err() {
+            self.spared.extend(item.now.iter().chain([&item.old]).map(|id| id.ino));
+        }
+        done.or_else(|error| self.note(Above::Item(at), error))
+    }
+
+    async fn remove(&self, Extra { dir, name, id, .. }: &Extra) -> Result<()> {
+        let (dir, name) = self.places.get(&id.ino).filter(|_| id.is_directory()).map_or((dir, name), |(dir, name)| (dir, name));
+        match self.fs.leads_to(*dir, name).await {
+            Ok(Some(found)) if found == id.key() && id.is_directory() => self.fs.rmdir(&ROOT, *dir, name).await,
+            Ok(Some(found)) if found == id.key() => self.fs.unlink(&ROOT, *dir, name).await,
+            Ok(_) | Err(FsError::Stale) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The extras that stay: those that a failed item needs, with all below them.
+    fn spared_extras(&self) -> Vec<bool> {
+        let mut spared = Vec::with_capacity(self.plan.extras.len());
+        for extra in &self.plan.extras {
+            let is_above_spared = match extra.above {
+                Above::Item(above) => !self.dirs.contains_key(&above),
+                Above::Extra(above) => spared[above],
+            };
+            spared.push(is_above_spared || self.spared.contains(&extra.id.ino));
+        }
+        spared
+    }
+
+    async fn run(&mut self, goes_on: &(dyn Fn() -> bool + Sync), progress: Progress<'_>) -> Result<()> {
+        let Plan { items, extras, scope, .. } = self.plan;
+        let total = (items.len() + extras.len()) as u64;
+        let mut step = |text, done: usize| {
+            progress(text, done as u64, total);
+            if goes_on() { Ok(()) } else { Err(FsError::Interrupted) }
+        };
+        for at in 0..items.len() {
+            step("restoring files", at)?;
+            if at.is_multiple_of(REQUEST_INODES) {
+                let next = items[at..].iter().take(REQUEST_INODES).filter(|item| matches!(item.way, Way::Revive | Way::Stay));
+                self.fs.disk().ask_ahead(&Vec::from_iter(next.map(|item| (item.old.ino.object(), Mode::Exclusive))));
+            }
+            self.restore_item(at).await?;
+        }
+        self.drop_copies().await?;
+        for (done, (at, is_spared)) in self.spared_extras().into_iter().enumerate().rev().enumerate() {
+            step("removing newer files", items.len() + done)?;
+            if !is_spared && let Err(error) = self.remove(&extras[at]).await {
+                self.note(Above::Extra(at), error)?;
+            }
+        }
+        for (at, ino) in std::mem::take(&mut self.dirs) {
+            step("dating directories", items.len() + extras.len())?;
+            let is_due = items[at].way != Way::Pass && (at > 0 || scope.only.is_none());
+            if is_due && let Err(error) = self.date_directory(ino, &items[at]).await {
+                self.note(Above::Item(at), error)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl FileSystem {
+    /// Carries out a plan, and makes the result durable. It asks `goes_on` between two files.
+    ///
+    /// # Errors
+    /// `Interrupted`; `Stale` if the snapshot is deleted; `Disk(Lost)` if the node was cut off meanwhile. Another restore continues.
+    pub fn restore<'a>(
+        &'a self,
+        plan: &'a Plan,
+        goes_on: &'a (dyn Fn() -> bool + Sync),
+        progress: Progress<'a>,
+    ) -> BoxFuture<'a, Result<Restored>> {
+        Box::pin(async move {
+            let (life, before) = (self.disk().life(), self.disk().snapshots());
+            let directories = plan.extras.iter().filter(|extra| extra.id.is_directory());
+            let places = directories.map(|extra| (extra.id.ino, (extra.dir, extra.name.clone()))).collect();
+            let (dirs, linked, spared, returned, result) = Default::default();
+            let (fs, then) = (self.for_restore(), self.as_of(&plan.snapshot));
+            let mut restorer = Restorer { fs, then, plan, dirs, places, linked, spared, returned, result };
+            let ended = Box::pin(restorer.run(goes_on, progress)).await.and(restorer.drop_copies().await);
+            // A snapshot between an inode's removal and its revival shows the inode. A count on that snapshot charges it twice.
+            if self.has_quotas() && (before.counting().is_some() || self.disk().snapshots().made != before.made) {
+                self.call_for_count().await?;
+            }
+            // An earlier loss of a program is no failure of the restore.
+            let _ = self.disk().flush_quietly(&[FlushTarget::All]).await;
+            if self.disk().life() == life { ended.map(|()| restorer.result) } else { Err(DiskError::Lost.into()) }
+        })
+    }
+}
