@@ -2,8 +2,8 @@
 
 use crate::node::Node;
 use crate::questions::{
-    CutReply, Envelope, GcReply, GrantsReply, Heard, HoldersReply, LocksReply, LossesReply, NodeFacts, PromiseReply, Question,
-    Reply, ScrubFacts, ScrubReply, ServicesReply, UsedReply,
+    CutReply, DeadReply, Envelope, GcReply, GrantsReply, Heard, HoldersReply, LocksReply, LossesReply, NodeFacts, PromiseReply,
+    Question, Reply, ScrubFacts, ScrubReply, ServicesReply, UsedReply,
 };
 use crate::report::answer::{TaskAction, Waits, Work};
 use crate::report::status::{Build, DiskFacts, Facts, MountInfo, SCHEMA_VERSION, SpaceUse, Status};
@@ -12,7 +12,7 @@ use cluster::NodeId;
 use cluster::config::{Config, Level};
 use mirror::ScrubReport;
 use sld::Disk;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -22,7 +22,16 @@ const PEERS_TIME_MAX: Duration = Duration::from_millis(600);
 /// A daemon that is not in the majority after this time counts as cut off. Admission can wait for the old daemon's lease.
 const STARTING_MAX: Duration = Duration::from_secs(15);
 
+/// The most removed directories in one reply.
+const DEAD_MAX: usize = 16_384;
+
 impl Node {
+    /// The removed directories that the kernel of any node still holds.
+    pub async fn dead_directories(&self, fs: cluster::FsId) -> BTreeSet<fs::Ino> {
+        let replies = self.ask::<DeadReply>(&Vec::from_iter(self.config().up()), fs).await;
+        replies.into_iter().flat_map(|(_, reply)| reply.dead).collect()
+    }
+
     /// Answers a question of another node.
     pub(crate) fn answer(&self, question: Question) -> Envelope {
         match question {
@@ -58,6 +67,12 @@ impl Node {
             Question::Services(_) => ServicesReply::default().seal(),
             Question::Target(_) => crate::questions::TargetReply::default().seal(),
             Question::Cut(_) => CutReply::default().seal(),
+            Question::DeadDirectories(id) => {
+                let fs = self.open.lock().get(&id).and_then(|fs| fs.get().cloned());
+                let mut dead = fs.map(|fs| fs.dead_directories()).unwrap_or_default();
+                dead.truncate(DEAD_MAX);
+                DeadReply { dead }.seal()
+            }
         }
     }
 

@@ -57,6 +57,7 @@ replies! {
     ServicesReply(about: Value) => Services(about),
     CutReply(about: CutStep) => Cut(about),
     TargetReply(about: Value) => Target(about),
+    DeadReply(about: FsId) => DeadDirectories(about),
 }
 
 /// A question to a daemon.
@@ -89,6 +90,8 @@ pub(crate) enum Question {
     Cut(CutStep),
     /// Let the daemon try the target of a replication, and reply after that. It needs [`Level::HOLDS`].
     Target(Value),
+    /// List the removed directories that this node's kernel still holds.
+    DeadDirectories(FsId),
 }
 
 /// A node's part in making or deleting a snapshot.
@@ -107,6 +110,12 @@ pub(crate) enum CutStep {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CutReply {
     pub clock: Option<u64>,
+}
+
+/// See [`fs::ops::DeadDirectories`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct DeadReply {
+    pub dead: Vec<fs::Ino>,
 }
 
 /// Facts that only the node itself knows.

@@ -105,6 +105,15 @@ impl Node {
         }
     }
 
+    /// The accounts that use more than their limits allow. It returns none if it cannot read them.
+    pub async fn accounts_above_limits(&self, fs: &FileSystem) -> Vec<QuotaStatus> {
+        let is_above = |account: &QuotaStatus| {
+            account.limit_bytes.is_some_and(|limit| account.used_bytes > limit)
+                || account.limit_files.is_some_and(|limit| account.files > limit)
+        };
+        self.list_quotas(fs, None).await.unwrap_or_default().accounts.into_iter().filter(is_above).collect()
+    }
+
     /// The accounts with the newest changes of all nodes.
     pub(crate) async fn list_quotas(&self, fs: &FileSystem, only: Option<Subject>) -> Outcome<QuotaList> {
         let what = || "cannot read the accounts".to_owned();

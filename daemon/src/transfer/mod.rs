@@ -1,6 +1,7 @@
 //! The daemon's part in comparisons, streams and copies at other sites.
 //!
 //! - `source` compares snapshots and writes streams.
+//! - `restore` returns files to a snapshot.
 //! - `target` keeps the snapshots of a directory that receives streams.
 //! - `role` admits the receiver of a replica, and promotes it.
 //! - `orders` adds replications, after `trial` has judged the target. `replicas` has their timetable, and `run` carries out one run.
@@ -14,6 +15,7 @@ mod link;
 mod orders;
 mod pace;
 mod replicas;
+mod restore;
 mod role;
 mod run;
 mod source;
@@ -22,6 +24,7 @@ mod trial;
 
 pub use link::{Address, RECEIVER};
 pub use orders::{Start, Wish};
+pub use restore::RestoreOrder;
 pub use role::{Applicant, RoleOrder};
 
 use crate::commands::Commands;
@@ -79,10 +82,12 @@ pub enum Order {
         /// The path within the file system.
         path: Path,
     },
-    /// Take the snapshot that precedes a restore. The answer is its name.
-    SavePresent {
+    /// Restore a part of a snapshot.
+    Restore {
         /// The file system.
         fs: String,
+        /// The details.
+        order: RestoreOrder,
     },
     /// List the snapshots from which a stream into a directory can start.
     Bases {
@@ -262,7 +267,7 @@ fn socket(fd: Option<OwnedFd>) -> Outcome<tokio::net::UnixStream> {
 impl Commands {
     /// Carries out an order, and reports its progress.
     pub(crate) async fn transfer(&self, order: Order, fd: Option<OwnedFd>, answers: &Answers) -> Outcome<Answer> {
-        let meter = Meter::default();
+        let meter = Arc::new(Meter::default());
         tokio::select! {
             biased;
             answer = self.carry_out(order, fd, &meter) => answer,
@@ -270,7 +275,7 @@ impl Commands {
         }
     }
 
-    async fn carry_out(&self, order: Order, fd: Option<OwnedFd>, meter: &Meter) -> Outcome<Answer> {
+    async fn carry_out(&self, order: Order, fd: Option<OwnedFd>, meter: &Arc<Meter>) -> Outcome<Answer> {
         let open = |fs| Opened::new(&self.node, fs);
         let report = |report| Ok(Answer::Transfer(report));
         match &order {
@@ -283,7 +288,9 @@ impl Commands {
                 fs.send(&stream, socket(fd)?, Duration::MAX, meter).await.map(|_| Answer::done(""))
             }
             Order::Locate { fs, snapshot, path } => report(TransferReport::Scope(open(fs).await?.locate(snapshot, path).await?)),
-            Order::SavePresent { fs } => Ok(Answer::done(open(fs).await?.save_present().await?.title.name)),
+            Order::Restore { fs, order } => {
+                report(TransferReport::Restored(open(fs).await?.restore(order.clone(), meter).await?))
+            }
             Order::Bases { fs, dir } => report(TransferReport::Bases(open(fs).await?.bases(dir))),
             Order::Received { fs, dir, subject } => open(fs).await?.keep_received(dir, subject).await.map(Answer::done),
             Order::Add { fs, target, every_s, ssh } => {

@@ -32,7 +32,7 @@ pub(super) fn version(snapshot: &Snapshot) -> Version {
 }
 
 /// One side of a comparison. A snapshot of the present ends with it.
-struct Side(Opened, Snapshot);
+pub(super) struct Side(pub(super) Opened, pub(super) Snapshot);
 
 impl Drop for Side {
     fn drop(&mut self) {
@@ -59,7 +59,7 @@ fn line(difference: &Difference, scope: &Scope) -> DifferenceLine {
 }
 
 impl Opened {
-    async fn side(&self, name: Option<&str>) -> Outcome<Side> {
+    pub(super) async fn side(&self, name: Option<&str>) -> Outcome<Side> {
         let this = self.clone();
         match name {
             Some(name) => Ok(Side(this, self.named(name)?)),
@@ -108,7 +108,7 @@ impl Opened {
         Ok(differences.iter().map(|difference| line(difference, scope)).collect())
     }
 
-    fn explain(&self, verb: &str, error: FsError) -> Failure {
+    pub(super) fn explain(&self, verb: &str, error: FsError) -> Failure {
         let why = if error == FsError::Stale { "somebody has deleted a snapshot meanwhile".into() } else { error.to_string() };
         Failure::new(format!("cannot {verb} the snapshots of {}: {why}", self.name))
     }

@@ -29,6 +29,8 @@ pub(crate) trait Peer: Send + Sync {
     fn refuse_stores(&self);
     /// An inode has lost its last name.
     fn removed(&self, attributes: &Attributes);
+    /// The removed directories that the kernel still holds.
+    fn dead_directories(&self) -> Vec<Ino>;
     /// An inode has a new owner, group or special mode bits, or is about to get a flag of `chattr`. Fetches the stores into its
     /// mappings, and refreshes the kernel's attributes if it may check permissions against them.
     fn given(&self, ino: u64) -> BoxFuture<'_, ()>;
@@ -88,6 +90,10 @@ impl Peer for Context {
 
     fn removed(&self, attributes: &Attributes) {
         self.cache.removed(self.identity.node(attributes.ino), attributes);
+    }
+
+    fn dead_directories(&self) -> Vec<Ino> {
+        self.cache.all_removed().into_values().filter(|last| last.kind == fs::FileKind::Directory).map(|last| last.ino).collect()
     }
 
     fn given(&self, ino: u64) -> BoxFuture<'_, ()> {

@@ -44,6 +44,10 @@ impl Server {
                 mounts.each(|peer| peer.removed(attributes));
             }
         }));
+        let asked = Arc::downgrade(&mounts);
+        fs.learn_dead_directories(Box::new(move || {
+            asked.upgrade().iter().flat_map(|mounts| mounts.peers()).flat_map(|peer| peer.dead_directories()).collect()
+        }));
         fs.keep_replaced();
         fs.free_in_background();
         Server { fs, mounts }

@@ -137,7 +137,7 @@ impl Mounts {
         fences.iter().filter_map(Weak::upgrade).collect()
     }
 
-    fn peers(&self) -> Vec<Arc<dyn Peer>> {
+    pub(super) fn peers(&self) -> Vec<Arc<dyn Peer>> {
         self.peers.except(None)
     }
 

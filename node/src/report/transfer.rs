@@ -15,12 +15,35 @@ pub enum TransferReport {
     Bases(Vec<SnapshotId>),
     /// The part of a file system that a restore covers.
     Scope(Scope),
+    /// The plan or the result of a restore.
+    Restored(RestoreReport),
     /// The replications of all file systems.
     Replicas(Vec<ReplicaStatus>),
     /// The file systems that are replicas, or have been.
     Roles(Vec<super::replicas::RoleStatus>),
     /// A file system as the target of another site.
     Site(super::replicas::SiteReport),
+}
+
+/// The plan or the result of a restore.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreReport {
+    /// The snapshot that keeps the state before it.
+    pub saved: Option<String>,
+    /// The names that come back.
+    pub added: u64,
+    /// The files whose contents or attributes go back.
+    pub modified: u64,
+    /// The names that go.
+    pub removed: u64,
+    /// The free space that it needs, roughly.
+    pub needed_bytes: u64,
+    /// The names that are not as in the snapshot.
+    pub failed: u64,
+    /// The first of these.
+    pub failures: Vec<FlawedFile>,
+    /// The accounts that are above their limits afterwards.
+    pub above_limits: Vec<super::quotas::QuotaStatus>,
 }
 
 /// One line of `pulsar snapshot diff`.

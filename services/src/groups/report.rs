@@ -42,6 +42,7 @@ impl World {
             starts: record.map_or(0, |record| record.starts(service)),
             ineligible: self.refusals(service),
             kind: service.spec.kind(),
+            fs: service.home.as_ref().and_then(|home| self.config.filesystems.get(&home.fs)).map(|fs| fs.name.clone()),
             listen: service.spec.listen.map(|address| address.to_string()),
             checkpoint_at: record.and_then(|record| record.checkpoint(service)?.checkpoint_at),
             members: Vec::new(),

@@ -246,7 +246,7 @@ pub(super) fn du(place: &Place, args: &DuArgs) -> Outcome<u8> {
     Ok(0)
 }
 
-fn name_of(account: &QuotaStatus) -> String {
+pub(super) fn name_of(account: &QuotaStatus) -> String {
     let named = |kind, id: u32, name: Option<String>| format!("{kind} {}", name.unwrap_or_else(|| id.to_string()));
     match account.subject {
         Subject::Root | Subject::Directory(_) => account.path.as_deref().unwrap_or_default().escape_debug().to_string(),

@@ -1,28 +1,30 @@
 //! `pulsar snapshot diff` and `pulsar snapshot restore`.
 //!
-//! A restore takes a snapshot of the present. It then applies the stream from that one to the older one, through a mount.
+//! The daemon does the work of a restore. This command finds its scope, asks for consent, and keeps a receiver out meanwhile.
 
 use super::cluster::CHANGE;
-use super::send::{ask, ask_text, inner_path, with_stream};
+use super::leave::confirm;
+use super::send::{ask, ask_text, inner_path};
 use super::{Place, snapshot_names};
 use crate::show::json;
 use clap::Args;
 use daemon::control::Request;
 use daemon::control::client::Client;
 use daemon::mounts::table::{mounted, mounted_at};
-use daemon::transfer::Order;
+use daemon::transfer::{Order, RestoreOrder};
 use fs::transfer::Scope;
 use fs::transfer::receive::{Omissions, Target};
-use fs::transfer::record::{Decoder, Subject};
+use fs::transfer::record::Subject;
 use linux::Device;
 use linux::mounts::Mounted;
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::answer::Answer;
 use node::report::names::show_path;
-use node::report::status::SCHEMA_VERSION;
-use node::report::transfer::{DifferenceLine, SnapshotId, TransferReport};
-use rustix::fs::IFlags;
+use node::report::size::human;
+use node::report::status::{SCHEMA_VERSION, ServiceState, ServiceStatus};
+use node::report::transfer::{DifferenceLine, FlawedFile, RestoreReport, SnapshotId, TransferReport};
 use std::ffi::OsStr;
+use std::io::IsTerminal;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
@@ -50,7 +52,7 @@ pub(super) struct DiffArgs {
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct RestoreArgs {
-    /// Name of the file system, or FS@SNAPSHOT. This node must have mounted it
+    /// Name of the file system, or FS@SNAPSHOT
     fs: String,
     /// The snapshot to return to
     snapshot: Option<PathBuf>,
@@ -59,6 +61,12 @@ pub(super) struct RestoreArgs {
     /// Only show what would change
     #[arg(long)]
     dry_run: bool,
+    /// Take no snapshot of the present first. The restore then needs less space, and cannot be undone
+    #[arg(long)]
+    no_save: bool,
+    /// Do not ask, and restore a whole file system even while services run there
+    #[arg(long, short)]
+    yes: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -126,19 +134,43 @@ impl Site {
         ask_text(&self.client, Order::Received { fs: self.fs.clone(), dir: self.scope.dir.clone(), subject: subject.clone() })
     }
 
-    /// Returns to a snapshot. Returns the name of the snapshot that keeps the present.
-    pub(super) fn restore(&self, target: &mut Target<'_>, snapshot: &str) -> Outcome<String> {
-        let (fs, scope) = (self.fs.clone(), Some(self.scope.clone()));
-        let saved = ask_text(&self.client, Order::SavePresent { fs: fs.clone() })?;
-        let order = Order::Send { fs, from: Some(saved.clone()), to: snapshot.into(), scope, position: 0 };
-        let restored = with_stream(&self.client, order, |stream| {
-            let opened = Decoder::open(std::io::BufReader::new(stream)).map_err(Into::into);
-            opened.and_then(|(mut stream, ..)| target.restore(&mut stream)).map_err(|error| Failure::new(error.to_string()))
-        });
-        let advice =
-            |failure| format!("the restore has stopped halfway: {failure}. Run it again; {saved} keeps the state before it");
-        warn_of(restored.map_err(|failure| Failure::new(advice(failure)))?);
-        Ok(saved)
+    fn order_restore(&self, snapshot: &str, saves: bool, only_plans: bool) -> Outcome<RestoreReport> {
+        let order = RestoreOrder { snapshot: snapshot.into(), scope: self.scope.clone(), saves, only_plans };
+        let answer = ask(&self.client, Order::Restore { fs: self.fs.clone(), order })?;
+        expect_answer!(answer, Answer::Transfer(TransferReport::Restored(report)) => Ok(report))
+    }
+
+    /// Returns all files to a snapshot. Returns the name of the snapshot that keeps the present.
+    pub(super) fn restore(&self, _target: &mut Target<'_>, snapshot: &str) -> Outcome<String> {
+        let report = self.order_restore(snapshot, true, false)?;
+        match report.failures.first() {
+            Some(FlawedFile { path, reason }) => bail!("{} files cannot return to {snapshot}; {path}: {reason}", report.failed),
+            None => Ok(report.saved.unwrap_or_default()),
+        }
+    }
+
+    /// Fails unless the administrator means the whole file system.
+    fn confirm_whole(&self, snapshot: &str, saves: bool) -> Outcome<()> {
+        let status = expect_answer!(self.client.call(Request::Status, CHANGE)?, Answer::Status(status) => status);
+        let runs_here = |service: &&ServiceStatus| {
+            service.fs.as_ref() == Some(&self.fs) && !matches!(service.state, ServiceState::Stopped | ServiceState::Done)
+        };
+        let (fs, services) = (&self.fs, Vec::from_iter(status.services.iter().filter(runs_here).map(|service| &*service.name)));
+        if !services.is_empty() {
+            bail!(
+                "the restore of all of {fs} would change the files of running services: {}. \
+                 Name a path, stop them with 'pulsar ha stop', or add --yes",
+                services.join(", ")
+            );
+        }
+        if !std::io::stdin().is_terminal() {
+            return Ok(());
+        }
+        let RestoreReport { added, modified, removed, .. } = self.order_restore(snapshot, saves, true)?;
+        let present = if saves { "A snapshot keeps the present" } else { "The present is lost" };
+        confirm(&format!(
+            "This returns ALL of {fs} to {snapshot}: {added} files come back, {modified} change, and {removed} newer ones go. {present}."
+        ))
     }
 }
 
@@ -182,7 +214,22 @@ fn within<'a>(mut mounts: impl Iterator<Item = &'a Path>, path: &Path) -> Outcom
     }
 }
 
-pub(super) fn restore(place: &Place, RestoreArgs { fs, snapshot, path, dry_run, json: as_json }: RestoreArgs) -> Outcome<u8> {
+fn print_result(what: &str, snapshot: &str, report: &RestoreReport) {
+    let RestoreReport { saved, failed, failures, above_limits, .. } = report;
+    failures.iter().for_each(|FlawedFile { path, reason }| eprintln!("cannot restore {path}: {reason}"));
+    for account in above_limits {
+        let (name, used) = (super::quota::name_of(account), human(account.used_bytes));
+        eprintln!("warning: {name} is above its quota now, with {used} in {} files; 'pulsar quota set' raises it", account.files);
+    }
+    let kept = saved.as_ref().map(|saved| format!("; the snapshot {saved} keeps the state before")).unwrap_or_default();
+    match failed {
+        0 => say!("{what} is as in {snapshot} again{kept}"),
+        _ => eprintln!("pulsar: {what} is as in {snapshot}, except for {failed} names; remove the cause, and run it again{kept}"),
+    }
+}
+
+pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
+    let RestoreArgs { fs, snapshot, path, dry_run, no_save, yes, json: as_json } = args;
     let (fs, snapshot, path) = snapshot_names::with_path(&fs, snapshot, path)?;
     let (client, path) = (place.client()?, path.unwrap_or_else(|| "/".into()));
     let mounts = Vec::from_iter(mounts_of(&client)?.into_iter().filter(|mount| mount.name() == fs));
@@ -193,33 +240,32 @@ pub(super) fn restore(place: &Place, RestoreArgs { fs, snapshot, path, dry_run, 
     if dry_run {
         return print(&site.diff((None, Some(snapshot)))?, as_json);
     }
-    let Some(mount) = mounts.iter().find(|mount| !mount.has("ro")) else {
-        bail!("a restore needs a writable mount on this node; run 'pulsar mount {} DIR' first", site.fs);
-    };
-    let dir = mount.dir.join(OsStr::from_bytes(&site.scope.dir.0));
-    if device(&dir)? != mount.device {
-        bail!("another mount covers {}; unmount it first", dir.display());
+    let (path, is_replica) = (show_path(&path.0), super::role::is_replica(&site.client, &site.fs)?);
+    if is_replica && !site.is_root() {
+        bail!("{} is a replica, so only a restore of all files can change it; copy the files out of .snapshots", site.fs);
     }
-    let flags = std::fs::File::open(&dir).ok().and_then(|dir| rustix::fs::ioctl_getflags(dir).ok());
-    if flags.is_some_and(|flags| flags.intersects(IFlags::IMMUTABLE | IFlags::APPEND)) {
-        bail!("{0} is immutable or append-only; run 'chattr -i -a {0}' first", dir.display());
+    if site.is_root() && !yes {
+        site.confirm_whole(&snapshot, !no_save)?;
+    } else if no_save && !yes && std::io::stdin().is_terminal() {
+        confirm(&format!("No snapshot keeps the present of {path}, so all its changes since {snapshot} are lost."))?;
     }
-    if super::role::is_replica(&site.client, &site.fs)? {
-        if !site.is_root() {
-            bail!("{} is a replica, so only a restore of all files can change it; copy the files out of .snapshots", site.fs);
-        }
+    let mount = mounts.iter().find(|mount| !mount.has("ro"));
+    let dir = mount.map(|mount| mount.dir.join(OsStr::from_bytes(&site.scope.dir.0)));
+    if is_replica {
         super::role::promote_as_it_is(&site.client, &site.fs)?.into_iter().for_each(|text| eprintln!("{text}"));
-        super::role::until_unlocked(&dir)?;
+        dir.iter().try_for_each(|dir| super::role::until_unlocked(dir))?;
     }
-    let sync = |root: &OwnedFd| site.sync(root);
-    let mut target = Target::open(&dir, &sync).context(|| format!("cannot restore in {}", dir.display()))?;
-    let (saved, path) = (site.restore(&mut target, &snapshot)?, show_path(&path.0));
+    let report = site.order_restore(&snapshot, !no_save, false)?;
     if as_json {
-        json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "path": path, "snapshot": snapshot, "saved": saved }))?;
+        let RestoreReport { saved, failed, failures, above_limits, .. } = &report;
+        json(&serde_json::json!({
+            "schema_version": SCHEMA_VERSION, "path": path, "snapshot": snapshot, "saved": saved,
+            "failed": failed, "failures": failures, "above_limits": above_limits,
+        }))?;
     } else {
-        say!("{path} of {} is as in {snapshot} again; the snapshot {saved} keeps the state before", site.fs);
+        print_result(&format!("{path} of {}", site.fs), &snapshot, &report);
     }
-    Ok(0)
+    Ok((report.failed > 0).into())
 }
 
 #[cfg(test)]

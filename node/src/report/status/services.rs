@@ -82,6 +82,9 @@ pub struct ServiceStatus {
     /// Its kind.
     #[serde(default)]
     pub kind: ServiceKind,
+    /// The file system that has its directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fs: Option<String>,
     /// The address on which the nodes listen for its clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen: Option<String>,

@@ -41,6 +41,7 @@ mod replicas;
 mod requests;
 mod restarts;
 mod restored;
+mod restores;
 mod retention;
 mod rounds;
 mod salvage;

@@ -144,7 +144,6 @@ fn a_restore_undoes_renames_within_quotas() {
     sh(&mount, "ln q/a/three q/a/other; chattr +a .");
     let before = sh(&mount, LIST);
     pulsar(&cluster, 1, &["snapshot", "create", "dev", "s"]);
-    refused(&cluster, 1, &["snapshot", "restore", "dev", "s"], "chattr -i -a");
     sh(&mount, "chattr -a .; cd q/a; mv one two.x; mv two ../b/moved; mv dir ../b; rm other large; head -c 5M /dev/zero > new");
     pulsar(&cluster, 1, &["snapshot", "restore", "dev", "s"]);
     assert_eq!(sh(&mount, LIST), before);
@@ -153,7 +152,7 @@ fn a_restore_undoes_renames_within_quotas() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn a_border_stops_a_restore_without_loss() {
+fn a_restore_passes_borders() {
     const LIST: &str = "find . -printf '%p %y %n %T@\\n' | sort; cat out/dir/file";
     let cluster = RealCluster::up(&Options { nodes: 1, copies: 1, ..Options::default() });
     let (mount, limited) = (cluster.mount(1), cluster.mount(1).join("q").display().to_string());
@@ -162,23 +161,25 @@ fn a_border_stops_a_restore_without_loss() {
     pulsar(&cluster, 1, &["snapshot", "create", "dev", "s"]);
     sh(&mount, "mv out/dir q");
     pulsar(&cluster, 1, &["quota", "set", &limited, "--size", "8M"]);
-    refused(&cluster, 1, &["snapshot", "restore", "dev", "s"], "across the border");
-    pulsar(&cluster, 1, &["quota", "remove", &limited]);
     pulsar(&cluster, 1, &["snapshot", "restore", "dev", "s"]);
     assert_eq!(sh(&mount, LIST), before);
+    assert_eq!(account(&cluster, 1, &mount.join("q")), cost(&mount.join("q")));
 }
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn a_restore_needs_three_spare_files() {
+fn a_restore_lists_accounts_above_their_limits() {
     let cluster = RealCluster::up(&Options { nodes: 1, copies: 1, ..Options::default() });
     let (mount, path) = (cluster.mount(1), |dir| cluster.mount(1).join(dir).display().to_string());
     sh(&mount, "mkdir -p top/in; cd top/in; mkdir a b c d e f g h");
-    pulsar(&cluster, 1, &["quota", "set", &path("top"), "--files", "13"]);
+    pulsar(&cluster, 1, &["quota", "set", &path("top"), "--files", "10"]);
     pulsar(&cluster, 1, &["quota", "set", &path("top/in"), "--size", "8M"]);
     let before = sh(&mount, "ls -AR top");
     pulsar(&cluster, 1, &["snapshot", "create", "dev", "s"]);
-    sh(&mount, "for dir in top/in/*; do mv $dir $dir.new; done");
-    pulsar(&cluster, 1, &["snapshot", "restore", "dev", "s", "/top"]);
+    sh(&mount, "rmdir top/in/a top/in/b; for dir in top/in/*; do mv $dir $dir.new; done");
+    pulsar(&cluster, 1, &["quota", "set", &path("top"), "--files", "9"]);
+    let said = pulsar(&cluster, 1, &["snapshot", "restore", "dev", "s", "/top", "--json"]);
     assert_eq!(sh(&mount, "ls -AR top"), before);
+    let above = &serde_json::from_str::<Value>(&said).expect("JSON")["above_limits"][0];
+    assert_eq!((above["path"].as_str(), above["files"].as_u64()), (Some("/top"), Some(10)));
 }
