@@ -111,6 +111,11 @@ impl FsError {
         FsError::Corrupt { block, what }
     }
 
+    /// Creates the error for a name in a snapshot whose inode is gone.
+    pub(crate) fn lost(inode: BlockNo) -> Self {
+        FsError::corrupt(inode, "a name in the snapshot has lost its inode")
+    }
+
     /// Whether the data on the disks is damaged on all copies, or unreadable for this version. A retry does not help, but
     /// operations on other objects can continue.
     pub fn is_damage(&self) -> bool {

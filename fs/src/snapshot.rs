@@ -39,6 +39,7 @@ impl FileSystem {
         let known = views.extract_if(.., |(number, _)| *number == snapshot.number).next();
         let open = || Arc::new(self.on(Frozen::new(Arc::new(AsOf::new(self.shared_disk(), snapshot)))));
         let view = known.map_or_else(open, |(_, view)| view);
+        view.is_snapshot.get_or_init(|| ());
         if views.len() == VIEWS_MAX {
             views.remove(0);
         }

@@ -204,6 +204,7 @@ impl FileSystem {
             };
             children.push(match self.load(Source::disk(self.disk()), entry.ino).await {
                 Ok(inode) if inode.generation == entry.generation => Child::Known(inode.attributes()),
+                Err(FsError::Stale) if self.is_snapshot.get().is_some() => Child::Damaged,
                 Ok(_) | Err(FsError::Stale) => Child::Gone,
                 Err(error) if error.is_damage() => {
                     tracing::warn!(%error, ino = %entry.ino, "cannot read the attributes of a listed inode");

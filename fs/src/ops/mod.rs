@@ -159,6 +159,8 @@ pub struct State {
     receivers: crate::store::receivers::Receivers,
     /// The snapshots that were read last, the newest at the end.
     pub(crate) views: Mutex<Vec<(Cut, Arc<FileSystem>)>>,
+    /// Set if this is a snapshot. Nothing changes there, so a name without its inode is damage.
+    pub(crate) is_snapshot: OnceLock<()>,
     /// Called when an inode has lost its last name.
     on_removal: OnceLock<Box<OnRemoval>>,
     dead_directories: OnceLock<Box<DeadDirectories>>,
@@ -284,6 +286,7 @@ impl FileSystem {
             shares: Default::default(),
             receivers: Default::default(),
             views: Default::default(),
+            is_snapshot: OnceLock::new(),
             on_removal: OnceLock::new(),
             dead_directories: OnceLock::new(),
         };

@@ -243,6 +243,9 @@ impl<'a> Work<'a> {
     /// Whether the inode of an entry has the matching parent record. The caller must hold the inode's token.
     async fn is_alive(&mut self, dir: Ino, hash: u64, entry: &Entry) -> Result<bool> {
         if present(self.load(entry.ino).await)?.is_none() {
+            if !entry.flagged && self.fs.is_snapshot.get().is_some() {
+                return Err(FsError::lost(entry.ino.block()));
+            }
             return Ok(false);
         }
         match self.inodes.get(&entry.ino) {
