@@ -2,6 +2,7 @@
 //!
 //! Invariant: the host and the path stay text. Neither ssh nor the remote shell can take them for options or commands.
 
+use fs::transfer::step::Wants;
 use node::failure::{Cause, Context, Failure, Outcome};
 use node::report::names::show_name;
 use node::report::transfer::TargetReport;
@@ -27,12 +28,14 @@ const SSH_OPTIONS: [&str; 7] = [
 ];
 /// How long a target may take to report its state.
 const STATE_TIME_MAX: Duration = Duration::from_secs(60);
-/// How long a change of a role may take. It includes a last run, or the last step of one.
+/// How long a target may take to list what it lacks.
+const LACKS_TIME_MAX: Duration = Duration::from_secs(15 * 60);
+/// How long a change of a role, or a drop, may take. It includes a last run, or the last step of one.
 const ROLE_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The size limit of an address. The configuration holds it.
 const ADDRESS_BYTES_MAX: usize = 1024;
-/// The most output that counts. The report of a target with all its snapshots fits.
-const OUTPUT_BYTES_MAX: usize = 256 << 10;
+/// The most output that counts. The list of all that a target lacks fits.
+const OUTPUT_BYTES_MAX: usize = 256 << 20;
 /// The most error output that counts. The configuration holds it.
 const ERROR_BYTES_MAX: usize = 600;
 /// How long a receiver may take to explain why it has closed its input.
@@ -118,7 +121,7 @@ fn quote(word: &str) -> String {
 }
 
 /// Reads the report of a receiver. It skips the lines that a login script has printed before.
-pub(super) fn read_report(output: &[u8]) -> Outcome<TargetReport> {
+pub(super) fn read_report<T: serde::de::DeserializeOwned>(output: &[u8]) -> Outcome<T> {
     let start = output.windows(2).position(|pair| pair == b"\n{").filter(|_| !output.starts_with(b"{")).unwrap_or(0);
     serde_json::from_slice(&output[start..]).context(|| "cannot read the target's state; its login must print nothing".into())
 }
@@ -150,6 +153,15 @@ impl Link {
         read_report(&listen(self.receiver(&["--state", "--json"]), STATE_TIME_MAX).await?)
     }
 
+    pub(super) async fn lacks(&self) -> Outcome<Wants> {
+        read_report(&listen(self.receiver(&["--lacks"]), LACKS_TIME_MAX).await?)
+    }
+
+    /// Drops the stream that the target has in part, and returns its state after that.
+    pub(super) async fn drop_partial(&self) -> Outcome<TargetReport> {
+        read_report(&listen(self.receiver(&["--drop", "--json"]), ROLE_TIME_MAX).await?)
+    }
+
     /// Makes the target a replica, and returns its state after that.
     pub(super) async fn demote(&self) -> Outcome<TargetReport> {
         read_report(&listen(self.receiver(&["--demote", "--state", "--json"]), ROLE_TIME_MAX).await?)
@@ -173,8 +185,11 @@ async fn listen(command: Command, patience: Duration) -> Outcome<Vec<u8>> {
 async fn tail(mut input: impl AsyncRead + Unpin, limit: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
     while input.read_buf(&mut bytes).await.is_ok_and(|read| read > 0) {
-        bytes.drain(..bytes.len().saturating_sub(limit));
+        if bytes.len() > limit + limit / 4 {
+            bytes.drain(..bytes.len() - limit);
+        }
     }
+    bytes.drain(..bytes.len().saturating_sub(limit));
     bytes
 }
 

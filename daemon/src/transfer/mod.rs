@@ -30,8 +30,9 @@ pub use role::{Applicant, RoleOrder};
 use crate::commands::Commands;
 use cluster::config::{Expiry, Origin, Snapshot, SnapshotCommand, Snapshots, Work};
 use fs::FileSystem;
-use fs::transfer::Scope;
 use fs::transfer::record::{Path, Subject};
+use fs::transfer::step::Header;
+use fs::transfer::{Exclusions, Request, Scope};
 use node::failure::{Context, Failure, Outcome};
 use node::report::answer::Answer;
 use node::report::transfer::TransferReport;
@@ -155,6 +156,33 @@ pub enum Order {
     },
     /// Report the roles of all file systems.
     Roles,
+    /// Like `Send`, with version 2 of the stream.
+    SendSteps {
+        /// The file system.
+        fs: String,
+        /// The snapshot that the receiver has, and the one to send.
+        sides: (Option<String>, String),
+        /// The part to send, if the user has chosen one.
+        scope: Option<Scope>,
+        /// What it leaves out.
+        exclude: Exclusions,
+        /// The number of steps that the receiver has.
+        position: u64,
+    },
+    /// Compare the copy of a replication with its snapshot.
+    Verify {
+        /// The file system.
+        fs: String,
+        /// Its target.
+        target: String,
+    },
+    /// Compare the copy of a replication, and run it with all that differs.
+    Repair {
+        /// The file system.
+        fs: String,
+        /// Its target.
+        target: String,
+    },
 }
 
 /// The last step of long work.
@@ -286,6 +314,18 @@ impl Commands {
                 let fs = open(fs).await?;
                 let stream = fs.stream(from.as_deref(), to, scope.clone(), *position)?;
                 fs.send(&stream, socket(fd)?, Duration::MAX, meter).await.map(|_| Answer::done(""))
+            }
+            Order::SendSteps { fs, sides: (from, to), scope, exclude, position } => {
+                let (fs, header) = (open(fs).await?, Header { exclude: [exclude.clone(), exclude.clone()], ..Header::default() });
+                let mut stream = fs.stream(from.as_deref(), to, scope.clone(), *position)?;
+                stream.steps = Some(Request { header, ..Request::default() });
+                fs.send(&stream, socket(fd)?, Duration::MAX, meter).await.map(|_| Answer::done(""))
+            }
+            Order::Verify { fs, target } => {
+                report(TransferReport::Verified(Box::pin(self.verify_now(&open(fs).await?, target, meter)).await?))
+            }
+            Order::Repair { fs, target } => {
+                Box::pin(self.replicate_now(&open(fs).await?, target, run::Urge::Repair, meter)).await.map(Answer::done)
             }
             Order::Locate { fs, snapshot, path } => report(TransferReport::Scope(open(fs).await?.locate(snapshot, path).await?)),
             Order::Restore { fs, order } => {

@@ -185,6 +185,14 @@ impl Commands {
         self.replicate(fs, target, urge, meter).await
     }
 
+    /// Compares a copy with its snapshot, and records what differs.
+    pub(super) async fn verify_now(&self, fs: &Opened, target: &str, meter: &Meter) -> Outcome<Flaws> {
+        let (runner, _turn) = (self.runner(fs, target, Urge::Command, meter)?, fs.wait_for_turn(target, meter).await?);
+        let flaws =
+            runner.verify().await.map_err(|why| Failure::new(format!("cannot compare {target} with {}: {why}", fs.name)))?;
+        fs.record_flaws(target, &flaws).await.map(|_| flaws)
+    }
+
     async fn replicate_if_due(&self, id: FsId, name: &str, target: &str) -> Outcome<()> {
         let (fs, meter) = match Opened::new(&self.node, name).await {
             Ok(fs) => (fs, Meter::default()),

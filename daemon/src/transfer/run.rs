@@ -8,18 +8,25 @@ use super::source::Stream;
 use super::{Meter, Opened};
 use cluster::config::{Origin, Replica, Run, Snapshot, SnapshotCommand, Snapshots};
 use cluster::ids::hex;
-use fs::transfer::{Exclusions, Scope};
+use fs::transfer::step::{Comparison, Header, Lacks, Purpose, Wants};
+use fs::transfer::{Exclusions, Request, Scope};
 use node::failure::{Context, Failure, Outcome, bail};
-use node::report::transfer::{Flaws, SnapshotId, TargetReport};
+use node::report::transfer::{Flaws, PartialStream, SnapshotId, TargetReport};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long a receiver may take nothing. One record can make it remove a large tree.
 const STALL_TIME_MAX: Duration = Duration::from_secs(15 * 60);
+/// How long a receiver may take after the end of a stream. Its last step comes then.
+const END_TIME_MAX: Duration = Duration::from_secs(2 * 3600);
+/// The most streams of changes in one run. Each further one brings what the target has found missing in the one before.
+const ROUNDS_MAX: usize = 4;
 
 /// The timetable pauses below this number of free blocks, unless that exceeds this part of the file system.
 const FREE_MIN: (u64, u64) = (1 << 16, 200);
 
+/// The remedy for a copy on which no stream of changes fits.
+const MENDS: &str = "'pulsar replicate verify --repair' compares it, and sends what differs";
 /// The refusal for a target that reads only version 1.
 const NEEDS_STAGING: &str = "exclusions and comparisons need version 2 of the stream; upgrade pulsar on the target";
 
@@ -57,7 +64,7 @@ fn plan(own: &Snapshots, target: &TargetReport, has_run: bool, force: bool) -> O
     let gone = |id: &SnapshotId| {
         let why =
             if own.named(&id.name).is_some() { "differs at the source, as after an accepted loss" } else { "the source lacks" };
-        Failure::new(format!("the target builds on the snapshot {}, which {why}; choose an empty directory", id.name))
+        Failure::new(format!("the target builds on the snapshot {}, which {why}; {MENDS}", id.name))
     };
     let find = |id: &SnapshotId| own.shown().find(|snapshot| is(snapshot, id)).cloned().ok_or_else(|| gone(id));
     if let Some(partial) = &target.partial {
@@ -67,6 +74,9 @@ fn plan(own: &Snapshots, target: &TargetReport, has_run: bool, force: bool) -> O
             return Ok(Plan::Resume(partial.from.as_ref().map(find).transpose()?, find(&partial.to)?, partial.position));
         }
     }
+    if let Some(compared) = &target.compared {
+        return find(compared).map(|compared| Plan::Advance(Some(compared)));
+    }
     // A snapshot that has come from the target is common too. That is so after a fail-over, and after the way back.
     let is_common = |snapshot: &&Snapshot| {
         let has_come = matches!(&snapshot.title.origin, Origin::Received { dir, .. } if dir == "/");
@@ -75,10 +85,33 @@ fn plan(own: &Snapshots, target: &TargetReport, has_run: bool, force: bool) -> O
     match (own.shown().rev().find(is_common), &target.current) {
         (None, Some(current)) => Err(gone(current)),
         (None, None) if has_run && !force => Err(Failure::new(
-            "the target has lost its state; check that its disk is mounted, or fill it with 'pulsar replicate run FS TARGET --force'",
+            "the target has lost its state; check that its disk is mounted, or fill it with 'pulsar replicate verify FS TARGET --repair'",
         )),
         (common, _) => Ok(Plan::Advance(common.cloned())),
     }
+}
+
+fn reads_steps(target: &TargetReport) -> bool {
+    target.versions.contains(&2)
+}
+
+/// Whether a run gives up a partial stream. A first stream can hold the work of weeks, so it stays unless it cannot end.
+fn gives_up(own: &Snapshots, partial: &PartialStream, urge: Urge) -> bool {
+    let has = |id: &SnapshotId| own.shown().any(|snapshot| hex(&snapshot.title.uuid) == id.uuid);
+    let is_cheap = partial.from.is_some() || partial.is_full;
+    match urge {
+        _ if !partial.from.iter().chain([&partial.to]).all(has) => true,
+        Urge::Timetable | Urge::Command => false,
+        Urge::Force => is_cheap,
+        Urge::Repair => is_cheap || !partial.is_staged,
+    }
+}
+
+/// What a run has done so far.
+struct Course {
+    run: Run,
+    report: TargetReport,
+    warnings: Vec<String>,
 }
 
 /// The receiver reports this after a stream.
@@ -101,15 +134,30 @@ pub(super) struct Runner<'a> {
 }
 
 impl Runner<'_> {
-    fn receiver(&self, options: &[&str]) -> tokio::process::Command {
-        self.link.receiver(options)
-    }
-
-    async fn plan(&self) -> Outcome<Plan> {
+    async fn begin(&self) -> Outcome<Course> {
         self.meter.set("asking the target", 0, 0);
         let report = self.link.state().await?;
         self.fs.judge(&report, |pair| pair.check_role())?;
-        plan(&self.fs.snapshots(), &report, self.replica.last.is_some(), self.urge == Urge::Force)
+        Ok(Course { run: Run::default(), report, warnings: Vec::new() })
+    }
+
+    fn plan(&self, report: &TargetReport) -> Outcome<Plan> {
+        plan(&self.fs.snapshots(), report, self.replica.last.is_some(), self.urge == Urge::Force)
+    }
+
+    async fn wants(&self, report: &TargetReport) -> Outcome<Wants> {
+        if report.pending + report.flaws.skipped == 0 {
+            return Ok(Wants { source: self.fs.uuid(), lacks: Lacks::new() });
+        }
+        self.link.lacks().await
+    }
+
+    async fn take_snapshot(&self) -> Outcome<Snapshot> {
+        if self.urge == Urge::Timetable {
+            self.require_room().await?;
+        }
+        self.meter.set("taking a snapshot", 0, 0);
+        self.fs.take_dated("replica", Origin::Replication(self.target.into())).await
     }
 
     /// Deletes this replication's snapshots, except the needed one and a number of the newest.
@@ -120,21 +168,54 @@ impl Runner<'_> {
         self.fs.delete(own.into_iter().skip(spared)).await
     }
 
-    /// Sends a stream, and records it as a further part of a run.
-    async fn deliver(&self, run: &mut Run, from: Option<Snapshot>, to: Snapshot, position: u64) -> Outcome<Receipt> {
-        let (began, stream) =
-            (Instant::now(), Stream { from, to, scope: Scope { dir: self.options.dir.clone(), only: None }, position });
-        let receiver = self.receiver(if self.urge == Urge::Force { &["--json", "--force"] } else { &["--json"] });
-        let feed = |input| self.fs.send(&stream, Paced::new(input, self.rate), STALL_TIME_MAX, self.meter);
-        let (bytes, printed) = converse(receiver, STALL_TIME_MAX, feed).await?;
-        let TargetReport { has_gaps, flaws, .. } = read_report(&printed.output)?;
-        *run = Run { as_of: stream.to.title.taken, bytes: run.bytes + bytes, seconds: run.seconds + began.elapsed().as_secs() };
-        let target = self.target.into();
-        let ran = if has_gaps { SnapshotCommand::RanWithGaps(target, *run) } else { SnapshotCommand::Ran(target, Ok(*run)) };
+    /// A stream in the newest version that the target reads. It mends these lacks.
+    fn stream(&self, report: &TargetReport, from: Option<Snapshot>, to: Snapshot, lacks: Lacks) -> Stream {
+        let purpose = if self.options.in_place { Purpose::InPlace } else { Purpose::Stage };
+        let header = Header { purpose, exclude: [report.exclude.clone(), self.options.exclude.clone()], ..Header::default() };
+        let steps = reads_steps(report).then_some(Request { header, lacks, skipped: 0 });
+        Stream { from, to, scope: Scope { dir: self.options.dir.clone(), only: None }, position: 0, steps }
+    }
+
+    async fn send(&self, course: &mut Course, stream: &Stream) -> Outcome<()> {
+        let began = Instant::now();
+        let receiver = self.link.receiver(if self.urge == Urge::Force { &["--json", "--force"] } else { &["--json"] });
+        let feed = |input| self.fs.send(stream, Paced::new(input, self.rate), STALL_TIME_MAX, self.meter);
+        let (bytes, printed) = Box::pin(converse(receiver, END_TIME_MAX, feed)).await?;
+        (course.run.bytes, course.run.seconds) = (course.run.bytes + bytes, course.run.seconds + began.elapsed().as_secs());
+        course.warnings.extend(Some(printed.warnings).filter(|text| !text.is_empty()));
+        read_report(&printed.output).map(|report| course.report = report)
+    }
+
+    /// Sends changes, and records them as a further part of a run.
+    async fn deliver(&self, course: &mut Course, stream: &Stream) -> Outcome<()> {
+        self.send(course, stream).await?;
+        course.run.as_of = stream.to.title.taken;
+        let (target, run) = (self.target.into(), course.run);
+        let ran = if course.report.has_gaps {
+            SnapshotCommand::RanWithGaps(target, run)
+        } else {
+            SnapshotCommand::Ran(target, Ok(run))
+        };
         self.fs.change(ran).await?;
         self.release(Some(&stream.to), 0).await?;
-        self.fs.node.note_common(self.fs.id, stream.from.as_ref(), &stream.to).await?;
-        Ok(Receipt { has_gaps, flaws, warnings: printed.warnings })
+        self.fs.node.note_common(self.fs.id, stream.from.as_ref(), &stream.to).await
+    }
+
+    /// Lets the target compare itself with a snapshot. If it has that one, its own exclusions count.
+    async fn compare(
+        &self,
+        course: &mut Course,
+        (with, is_common): (&Snapshot, bool),
+        how: Comparison,
+        lacks: Lacks,
+    ) -> Outcome<()> {
+        let mut stream = self.stream(&course.report, None, with.clone(), lacks);
+        let Some(Request { header, .. }) = &mut stream.steps else { bail!("{NEEDS_STAGING}") };
+        header.purpose = Purpose::Compare(how);
+        if is_common {
+            header.exclude[1] = course.report.exclude.clone();
+        }
+        self.send(course, &stream).await
     }
 
     /// A file system that has filled without a snapshot has kept no blocks for removals, so nobody could empty it under a first one.
@@ -147,32 +228,85 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Compares the whole copy with its snapshot, by checksums, and changes no file. The differences are among the flaws.
-    pub(super) async fn verify(&self) -> Outcome<Receipt> {
-        self.plan().await?;
-        bail!("{NEEDS_STAGING}");
+    /// Compares the whole copy with its snapshot by checksums, or with the present if it has none. It changes no file.
+    pub(super) async fn verify(&self) -> Outcome<Flaws> {
+        let mut course = self.begin().await?;
+        if course.report.partial.take().is_some_and(|partial| !partial.is_staged) {
+            bail!("it has a part of a stream; let 'pulsar replicate run' end that first");
+        }
+        let (common, how) = (self.common(&course.report).ok().flatten(), Comparison { is_thorough: true, mends: false });
+        let side = self.fs.side(common.as_ref().map(|common| common.title.name.as_str())).await?;
+        self.compare(&mut course, (&side.1, common.is_some()), how, Lacks::new()).await.map(|()| course.report.flaws)
     }
 
-    /// Brings the target up to date.
+    /// The snapshot from which the next stream starts.
+    fn common(&self, report: &TargetReport) -> Outcome<Option<Snapshot>> {
+        match self.plan(report)? {
+            Plan::Advance(common) => Ok(common),
+            Plan::Resume(..) => bail!("the target has kept a part of a stream; 'pulsar receive --drop' there drops it"),
+        }
+    }
+
+    /// Ends the stream that the target has in part, one way or the other.
+    async fn end_partial(&self, course: &mut Course) -> Outcome<()> {
+        let Some(partial) = course.report.partial.clone() else { return Ok(()) };
+        if reads_steps(&course.report) && gives_up(&self.fs.snapshots(), &partial, self.urge) {
+            return self.link.drop_partial().await.map(|report| course.report = report);
+        }
+        if let Plan::Resume(from, to, position) = self.plan(&course.report)? {
+            let stream = self.stream(&course.report, from, to, self.wants(&course.report).await?.lacks);
+            let steps = stream.steps.filter(|_| partial.version == Some(2));
+            self.deliver(course, &Stream { position, steps, ..stream }).await?;
+        }
+        Ok(())
+    }
+
+    /// Finds the snapshot from which the next stream starts, and what the target lacks of it.
+    async fn survey(&self, course: &mut Course, repairs: bool) -> Outcome<(Option<Snapshot>, Lacks)> {
+        let (report, wants) = (&course.report, self.wants(&course.report).await?);
+        let common = match self.common(report) {
+            _ if report.is_torn && report.compared.is_none() => None,
+            Ok(None) if repairs => None,
+            // An administrator has ordered the repair that the target still waits for.
+            Err(_) if repairs || report.compared.is_some() => None,
+            common => Some(common?),
+        };
+        // Version 1 does not tell which files it has skipped.
+        let is_unknown = report.has_gaps && report.flaws.skipped == 0 || wants.source != self.fs.uuid();
+        let is_thorough = repairs || is_unknown || common.is_none();
+        let needs_comparison = reads_steps(report) && (is_thorough || wants.lacks.values().any(|lack| lack.is_doubted));
+        let (with, is_common) = match common {
+            Some(Some(common)) if needs_comparison => (common, true),
+            Some(common) => return Ok((common, wants.lacks)),
+            None => {
+                self.release(None, 1).await?;
+                (self.take_snapshot().await?, false)
+            }
+        };
+        self.compare(course, (&with, is_common), Comparison { is_thorough, mends: true }, wants.lacks).await?;
+        Ok((Some(with), self.wants(&course.report).await?.lacks))
+    }
+
+    /// Brings the target up to date, and sends what it finds missing.
     pub(super) async fn run(&self) -> Outcome<(Run, Receipt)> {
-        if self.urge == Urge::Repair || self.options.exclude != Exclusions::default() {
+        let mut course = self.begin().await?;
+        if !reads_steps(&course.report) && (self.urge == Urge::Repair || self.options.exclude != Exclusions::default()) {
             bail!("{NEEDS_STAGING}");
         }
-        let mut run = Run::default();
-        let (common, earlier) = match self.plan().await? {
-            Plan::Advance(common) => (common, String::new()),
-            Plan::Resume(from, to, position) => (Some(to.clone()), self.deliver(&mut run, from, to, position).await?.warnings),
-        };
-        // The stream of the last failed run may still be on its way.
-        self.release(common.as_ref(), 1).await?;
-        if self.urge == Urge::Timetable {
-            self.require_room().await?;
+        Box::pin(self.end_partial(&mut course)).await?;
+        for round in 0..ROUNDS_MAX {
+            let (common, lacks) = Box::pin(self.survey(&mut course, self.urge == Urge::Repair && round == 0)).await?;
+            // The stream of the last failed run may still be on its way.
+            self.release(common.as_ref(), 1).await?;
+            let stream = self.stream(&course.report, common, self.take_snapshot().await?, lacks);
+            Box::pin(self.deliver(&mut course, &stream)).await?;
+            if course.report.pending == 0 {
+                break;
+            }
         }
-        self.meter.set("taking a snapshot", 0, 0);
-        let to = self.fs.take_dated("replica", Origin::Replication(self.target.into())).await?;
-        let Receipt { has_gaps, flaws, warnings } = self.deliver(&mut run, common, to, 0).await?;
-        let warnings = Vec::from_iter([earlier, warnings].into_iter().filter(|text| !text.is_empty())).join("; ");
-        Ok((run, Receipt { has_gaps, flaws, warnings }))
+        let Course { run, report: TargetReport { has_gaps, flaws, .. }, mut warnings } = course;
+        warnings.extend(flaws.first_skipped.first().map(|first| format!("the first skipped file is {first}")));
+        Ok((run, Receipt { has_gaps, flaws, warnings: warnings.join("; ") }))
     }
 }
 
@@ -180,7 +314,6 @@ impl Runner<'_> {
 mod tests {
     use super::*;
     use cluster::config::Title;
-    use node::report::transfer::PartialStream;
 
     fn id(number: u8) -> SnapshotId {
         SnapshotId { name: number.to_string(), uuid: hex(&[number; 16]) }
@@ -218,5 +351,19 @@ mod tests {
         assert_eq!([false, true].map(|force| next(partial(9), force)), [None, Some(Plan::Advance(Some(at(0))))]);
         assert_eq!([false, true].map(|force| next(has(None, &[]), force)), [None, Some(Plan::Advance(None))]);
         assert_eq!(next(has(Some(9), &[]), true), None);
+        assert_eq!(next(TargetReport { compared: Some(id(2)), ..has(Some(9), &[]) }, false), Some(Plan::Advance(Some(at(2)))));
+    }
+
+    #[test]
+    fn only_a_hopeless_first_stream_is_dropped() {
+        let mut own = Snapshots::default();
+        own.add(0, Title { uuid: [0; 16], ..Title::default() });
+        let drops = |from: Option<u8>, to, is_full| {
+            let partial =
+                PartialStream { from: from.map(id), to: id(to), position: 7, version: Some(2), is_staged: true, is_full };
+            [Urge::Timetable, Urge::Force].map(|urge| gives_up(&own, &partial, urge))
+        };
+        assert_eq!([drops(None, 0, false), drops(None, 0, true)], [[false, false], [false, true]]);
+        assert_eq!([drops(Some(0), 0, false), drops(Some(0), 9, false)], [[false, true], [true, true]]);
     }
 }

@@ -3,7 +3,8 @@
 use super::{Meter, Opened};
 use cluster::config::{Origin, Snapshot, Work};
 use fs::transfer::record::{Path, Subject, Version};
-use fs::transfer::{Difference, Scope};
+use fs::transfer::step::Header;
+use fs::transfer::{Difference, Request, Scope};
 use fs::{FileKind, FsError};
 use node::failure::{Cause, Context, Failure, Outcome, bail};
 use node::in_full;
@@ -25,6 +26,8 @@ pub(super) struct Stream {
     pub(super) scope: Scope,
     /// The number of records that the receiver has.
     pub(super) position: u64,
+    /// What version 2 needs besides. Without it, the stream has version 1.
+    pub(super) steps: Option<Request>,
 }
 
 pub(super) fn version(snapshot: &Snapshot) -> Version {
@@ -140,7 +143,7 @@ impl Opened {
             let (name, whole) = (&title.name, "or '--dir /' for the whole file system");
             bail!("{name} has arrived in the directory {dir}; add '--dir {dir}', {whole}");
         }
-        Ok(Stream { from, to, scope: scope.unwrap_or_default(), position })
+        Ok(Stream { from, to, scope: scope.unwrap_or_default(), position, steps: None })
     }
 
     /// Writes a stream, and returns its size. The reader may take `patience` for each batch.
@@ -154,7 +157,9 @@ impl Opened {
         let Stream { from, scope, position, .. } = stream;
         let mut holds = Vec::new();
         for snapshot in from.iter().chain([&stream.to]) {
-            holds.push(self.hold(snapshot, Work::Send).await);
+            if snapshot.passing_for().is_none() {
+                holds.push(self.hold(snapshot, Work::Send).await);
+            }
             self.require_directory(snapshot, &scope.dir).await?;
         }
         let is_replica = matches!(stream.to.title.origin, Origin::Replication(_));
@@ -165,8 +170,15 @@ impl Opened {
                 0 => meter.set(text, done, total),
                 bytes => meter.set(&format!("{} sent", human(bytes)), done, total),
             };
-            let sent =
-                Box::pin(self.fs.send((from.as_ref(), &stream.to), scope, (subject, *position), &sink, &mut progress)).await;
+            let sides = (from.as_ref(), &stream.to);
+            let sent = match &stream.steps {
+                Some(Request { header, lacks, .. }) => {
+                    let header = Header { subject, source: self.uuid(), ..header.clone() };
+                    let request = Request { header, lacks: lacks.clone(), skipped: *position };
+                    self.fs.send_steps(sides, scope, &request, &sink, &mut progress).await
+                }
+                None => self.fs.send(sides, scope, (subject, *position), &sink, &mut progress).await,
+            };
             sent.map_err(|error| self.explain("send", error))
         };
         let writing = async {

@@ -57,7 +57,7 @@ impl Pair<'_> {
         let has_files = current.is_some() || partial.is_some() || place.as_ref().is_some_and(|place| !place.is_empty);
         if has_files && !self.is_related() && !adopts {
             return Err("it is not empty, and has no snapshot of this file system; choose an empty directory, \
-                        or let --adopt make it equal to the source, which removes its other files"
+                        or let --adopt make it equal to the source, which moves its other files aside"
                 .into());
         }
         Ok(())

@@ -9,7 +9,9 @@ use crate::store::directory::{Bucket, Entry};
 use crate::store::extent::Run;
 use crate::store::format::{ATTRIBUTES_AT, BODY_LEN, NODE_AT, NODE_LEN, magic, put_header, put_u64};
 use crate::store::{btree, history, parents};
+use crate::testing::receiver;
 use crate::transfer::record::{self, Encoder, Record, Subject};
+use crate::transfer::step::Step;
 use crate::upkeep::dump;
 use crate::{Body, ExtentRecord, FileKind, Ino, Inode, Parent, Source, Superblock, Time};
 use bytes::Bytes;
@@ -44,6 +46,8 @@ pub fn all() -> Vec<Decoder> {
         Decoder::new("stream-record", stream_record, variants::<Record>().map(|record| encode(&record))),
         Decoder::new("stream", stream, [stream_with(&encode(&Record::End))]),
         Decoder::new("acl", acl, [[&[2, 0, 0, 0], acl_entries.as_flattened()].concat()]),
+        Decoder::new("stream-step", stream_step, variants::<Step>().map(|step| encode(&step))),
+        Decoder::new("receiver", steps, receiver::samples().iter().map(encode)),
     ]
 }
 
@@ -66,6 +70,21 @@ fn stream(bytes: &[u8]) -> Option<()> {
 
 fn stream_record(bytes: &[u8]) -> Option<()> {
     stream(&stream_with(bytes))
+}
+
+/// A stream of version 2 with one step after its beginning.
+fn stream_step(bytes: &[u8]) -> Option<()> {
+    let mut stream = Encoder::of_version(2).bytes;
+    let sum = record::frame(&mut stream, &[0; 16], &encode(&Step::Begin(Box::default(), 0)));
+    record::frame(&mut stream, &sum, bytes);
+    let step = record::Decoder::begin(&stream[..]).ok()?.0.step().ok()?;
+    assert_eq!(postcard::from_bytes(&encode(&step)).ok().as_ref(), Some(&step));
+    Some(())
+}
+
+fn steps(bytes: &[u8]) -> Option<()> {
+    let (pick, steps): (u8, Vec<Step>) = postcard::from_bytes(bytes).ok()?;
+    receiver::hostile(pick, &steps).then_some(())
 }
 
 fn owner(kind: FileKind) -> Inode {

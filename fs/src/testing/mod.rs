@@ -4,5 +4,6 @@ pub mod crash;
 pub mod decoders;
 #[cfg(test)]
 pub(crate) mod fixture;
+pub(crate) mod receiver;
 #[cfg(test)]
 pub(crate) mod workload;

@@ -3,8 +3,9 @@
 //! The disks list the inodes that have changed after the older cut. Parent records give their names, and histories their changed
 //! blocks. A crash can change a name without its inode, so the changed leaves of directories count too.
 
-use super::OWN_DIRECTORY;
 use super::record::Path;
+use super::step::{self, Lacks};
+use super::{Exclusions, OWN_DIRECTORY};
 use crate::error::{FsError, Result, present};
 use crate::ops::{FileSystem, load_even_removed};
 use crate::snapshot::REQUEST_INODES;
@@ -12,8 +13,8 @@ use crate::store::btree;
 use crate::store::directory::{Bucket, Entry};
 use crate::store::extent::{self, Run};
 use crate::store::history::{History, PORTION, Place, Record};
-use crate::store::inode::{Body, FileKind, Ino, Inode};
-use crate::store::transaction::Source;
+use crate::store::inode::{Age, Body, FileKind, Ino, Inode};
+use crate::store::transaction::{Source, read_each};
 use crate::upkeep::check::Progress;
 use crate::upkeep::sweep::Changed;
 use bytes::Bytes;
@@ -27,7 +28,7 @@ use std::sync::Arc;
 
 const BS: u64 = BLOCK_SIZE as u64;
 /// Stands for the top directory, which can be another inode in each snapshot.
-const TOP: Ino = Ino(0);
+pub(super) const TOP: Ino = Ino(step::TOP);
 
 /// The part of a file system that a comparison covers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,10 +59,10 @@ pub enum Difference {
 }
 
 /// A name within the scope. It stays the same when a directory above it moves.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Name {
-    place: (Ino, Bytes),
-    pub(super) path: Path,
+    pub(super) dir: Ino,
+    pub(super) name: Bytes,
 }
 
 /// A part of a file that the receiver must get, or must make a hole.
@@ -72,7 +73,7 @@ pub(super) struct Piece {
 }
 
 /// An inode that differs.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Change {
     pub(super) ino: Ino,
     /// Its names in the first snapshot, and in the second.
@@ -80,13 +81,22 @@ pub(super) struct Change {
     pub(super) pieces: Vec<Piece>,
     /// Whether more than its names and the time of its last change differ.
     is_modified: bool,
+    /// Whether the target needs it anew, so that all its names go and come.
+    pub(super) is_whole: bool,
+    /// Whether a snapshot has its name, but has lost the inode.
+    pub(super) is_lost: bool,
 }
 
 impl Change {
     /// The names that only one snapshot has.
     pub(super) fn only_in(&self, side: usize) -> impl Iterator<Item = &Name> {
-        let others = BTreeSet::from_iter(self.names[1 - side].iter().map(|name| &name.place));
-        self.names[side].iter().filter(move |name| !others.contains(&name.place))
+        let others = BTreeSet::from_iter(self.names[1 - side].iter().filter(|_| !self.is_whole));
+        self.names[side].iter().filter(move |name| !others.contains(name))
+    }
+
+    /// Whether the target must make it.
+    pub(super) fn is_new(&self) -> bool {
+        self.is_whole || self.names[0].is_empty()
     }
 }
 
@@ -95,8 +105,11 @@ pub(super) struct Side<'a> {
     pub(super) view: Arc<FileSystem>,
     pub(super) top: Ino,
     scope: &'a Scope,
-    /// The paths of the directories that were needed so far. Those outside the scope have none.
-    paths: BTreeMap<Ino, Option<Path>>,
+    exclude: Exclusions,
+    /// The names at the excluded paths, with their inodes.
+    excluded: BTreeMap<Name, Ino>,
+    /// The names and depths of the directories that were needed so far. Those outside the scope have none.
+    dirs: BTreeMap<Ino, Option<(Name, usize)>>,
 }
 
 impl<'a> Side<'a> {
@@ -106,7 +119,24 @@ impl<'a> Side<'a> {
         if top.kind != FileKind::Directory {
             return Err(FsError::NotDirectory);
         }
-        Ok(Side { view, top: top.ino, scope, paths: [(top.ino, Some(Path::default()))].into() })
+        Ok(Side { view, top: top.ino, scope, exclude: Exclusions::default(), excluded: BTreeMap::new(), dirs: BTreeMap::new() })
+    }
+
+    /// Takes some names out of the scope.
+    pub(super) async fn leave_out(&mut self, exclude: &Exclusions) -> Result<()> {
+        for (dir, name) in exclude.paths().filter_map(|path| Path(Bytes::copy_from_slice(path.as_bytes())).split()) {
+            let found = async {
+                let dir = self.view.lookup_path(&self.scope.dir.join(&dir.0).0).await?.ino;
+                Ok(self.view.leads_to(dir, &name).await?.map(|(ino, _)| (self.name(dir, name.clone()), ino)))
+            };
+            match Box::pin(found).await {
+                Err(FsError::NotFound | FsError::NotDirectory | FsError::NameTooLong) => {}
+                Err(error) if error.is_damage() => {}
+                found => self.excluded.extend(found?),
+            }
+        }
+        self.exclude = exclude.clone();
+        Ok(())
     }
 
     async fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
@@ -127,36 +157,82 @@ impl<'a> Side<'a> {
         Ok(places)
     }
 
-    fn path_in(&self, (dir, name): &(Ino, Bytes)) -> Option<Path> {
-        let above = self.paths.get(dir)?.as_ref()?;
-        (*dir != self.top || self.scope.admits(name)).then(|| above.join(name))
+    fn name(&self, dir: Ino, name: Bytes) -> Name {
+        Name { dir: if dir == self.top { TOP } else { dir }, name }
     }
 
-    /// Learns the path of a directory, and of all above it.
-    async fn locate(&mut self, mut dir: Ino) -> Result<()> {
-        let mut way = Vec::new();
-        while !self.paths.contains_key(&dir) {
-            // This also ends the way around a cycle.
-            self.paths.insert(dir, None);
-            let Some(inode) = self.inode(dir).await? else { break };
-            let Some(place) = self.places(&inode).await?.pop() else { break };
-            way.push((std::mem::replace(&mut dir, place.0), place));
+    fn admits(&self, name: &Name) -> bool {
+        (name.dir != TOP || self.scope.admits(&name.name))
+            && !self.exclude.has_name(&name.name)
+            && !self.excluded.contains_key(name)
+    }
+
+    /// The name and the depth of a located directory below the top.
+    pub(super) fn located(&self, dir: Ino) -> Option<&(Name, usize)> {
+        self.dirs.get(&dir)?.as_ref()
+    }
+
+    /// The number of names in the path of a name, if its directory is located and it lies within the scope.
+    pub(super) fn depth(&self, name: &Name) -> Option<usize> {
+        let above = if name.dir == TOP { 0 } else { self.located(name.dir)?.1 };
+        self.admits(name).then_some(above + 1)
+    }
+
+    /// The path of a name. Nobody keeps paths, because their sizes add up to the square of the depth.
+    pub(super) fn path(&self, name: &Name) -> Path {
+        let upwards = std::iter::successors(Some(name), |name| Some(&self.located(name.dir)?.0));
+        let mut names = Vec::from_iter(upwards.map(|name| &name.name[..]));
+        names.reverse();
+        Path(names.join(&b'/').into())
+    }
+
+    /// The places of the top and the located directories in a walk from the top down.
+    pub(super) fn order(&self) -> BTreeMap<Ino, usize> {
+        let below = BTreeSet::from_iter(self.dirs.iter().filter_map(|(dir, own)| Some((own.as_ref()?.0.dir, *dir))));
+        let (mut order, mut pending) = (BTreeMap::new(), vec![TOP]);
+        while let Some(dir) = pending.pop() {
+            order.insert(dir, order.len());
+            pending.extend(below.range((dir, Ino(0))..=(dir, Ino(u64::MAX))).map(|(_, below)| *below));
         }
-        for (dir, place) in way.into_iter().rev() {
-            self.paths.insert(dir, self.path_in(&place));
+        order
+    }
+
+    /// Learns the name of a directory, and of all above it. After an error it has learnt nothing.
+    pub(super) async fn locate(&mut self, mut dir: Ino) -> Result<()> {
+        let mut way = BTreeMap::new();
+        // This also ends the way around a cycle.
+        while dir != self.top && dir != TOP && !self.dirs.contains_key(&dir) && !way.contains_key(&dir) {
+            let place = match self.inode(dir).await?.filter(Inode::is_directory) {
+                Some(inode) => self.places(&inode).await?.pop(),
+                None => None,
+            };
+            let above = place.as_ref().map_or(dir, |place| place.0);
+            way.insert(std::mem::replace(&mut dir, above), (way.len(), place));
+        }
+        let mut way = Vec::from_iter(way);
+        way.sort_by_key(|(_, (step, _))| std::cmp::Reverse(*step));
+        for (dir, (_, place)) in way {
+            let name = place.map(|(above, name)| self.name(above, name));
+            self.dirs.insert(dir, name.and_then(|name| self.depth(&name).map(|depth| (name, depth))));
         }
         Ok(())
     }
 
-    async fn names(&mut self, inode: Option<&Inode>) -> Result<Vec<Name>> {
-        let mut names = Vec::new();
-        let Some(inode) = inode.filter(|inode| inode.ino != self.top) else { return Ok(names) };
-        for place in self.places(inode).await? {
-            self.locate(place.0).await?;
-            let Some(path) = self.path_in(&place) else { continue };
-            names.push(Name { place: (if place.0 == self.top { TOP } else { place.0 }, place.1), path });
+    /// A name, if it lies within the scope.
+    async fn inside(&mut self, dir: Ino, name: Bytes) -> Result<Option<Name>> {
+        self.locate(dir).await?;
+        Ok(Some(self.name(dir, name)).filter(|name| self.depth(name).is_some()))
+    }
+
+    /// An inode, and its names within the scope.
+    async fn named(&mut self, ino: Ino) -> Result<(Option<Inode>, Vec<Name>)> {
+        let (inode, mut names) = (self.inode(ino).await?, Vec::new());
+        if let Some(inode) = inode.as_ref().filter(|_| ino != self.top) {
+            for (dir, name) in self.places(inode).await? {
+                names.extend(self.inside(dir, name).await?);
+            }
         }
-        Ok(names)
+        Ok((inode, names))
     }
 
     /// Some entries of a directory after a cookie, within the scope. Also returns the next cookie, unless these are the last.
@@ -168,7 +244,7 @@ impl<'a> Side<'a> {
         };
         self.view.read_directory_unnoticed(dir, cookie.max(2), &mut take, crate::ops::Detail::Names).await?;
         let next = entries.last().filter(|_| entries.len() == REQUEST_INODES).map(|last| last.next_cookie);
-        entries.retain(|entry| dir != self.top || self.scope.admits(&entry.name));
+        entries.retain(|entry| self.admits(&self.name(dir, entry.name.clone())));
         Ok((entries, next))
     }
 
@@ -249,6 +325,23 @@ pub(super) fn pieces(
     pieces
 }
 
+/// The pieces that give some ranges of a file their contents, whatever the target has there.
+fn pieces_within(file: &Inode, runs: &[Run], ranges: &[Range<u64>]) -> Vec<Piece> {
+    let (data, mut within) = (pieces(None, (file, runs), Vec::new()), Vec::new());
+    for range in ranges.iter().filter(|_| file.kind() == FileKind::File) {
+        let (mut at, end) = (range.start, range.end.min(file.size));
+        let overlapping = data[data.partition_point(|piece| piece.bytes.end <= at)..].iter();
+        for Piece { bytes, .. } in overlapping.take_while(|piece| piece.bytes.start < end) {
+            within.push(Piece { bytes: at..bytes.start, is_hole: true });
+            within.push(Piece { bytes: at.max(bytes.start)..bytes.end.min(end), is_hole: false });
+            at = bytes.end;
+        }
+        within.push(Piece { bytes: at..end, is_hole: true });
+    }
+    within.retain(|piece| !piece.bytes.is_empty());
+    within
+}
+
 /// Two snapshots of a file system.
 pub(super) struct Pair<'a> {
     live: &'a FileSystem,
@@ -257,33 +350,151 @@ pub(super) struct Pair<'a> {
     numbers: (Cut, Cut),
     older: usize,
     counter: u64,
+    /// What the target lacks, if the stream can mend that. Such a stream also passes over damage.
+    lacks: Option<&'a Lacks>,
+    /// The inodes that the target needs anew, and those whose attributes it needs in any case.
+    whole: BTreeSet<Ino>,
+    forced: BTreeSet<Ino>,
+    /// The entries that only one side has, and the inodes that a side lacks.
+    entered: Vec<(usize, Ino, Entry)>,
+    absent: BTreeSet<(usize, Ino)>,
+    /// The inodes that the source cannot read, with the reason.
+    pub(super) damaged: BTreeMap<Ino, String>,
 }
 
 impl<'a> Pair<'a> {
     pub(super) async fn open(live: &'a FileSystem, from: &Snapshot, to: &Snapshot, scope: &'a Scope) -> Result<Self> {
         let sides = [Side::open(live, from, scope).await?, Side::open(live, to, scope).await?];
         let (numbers, older) = ((from.number.min(to.number), from.number.max(to.number)), usize::from(to.number < from.number));
-        Ok(Pair { live, sides, numbers, older, counter: from.counter.min(to.counter) })
+        Ok(Pair {
+            live,
+            sides,
+            numbers,
+            older,
+            counter: from.counter.min(to.counter),
+            lacks: None,
+            whole: BTreeSet::new(),
+            forced: BTreeSet::new(),
+            entered: Vec::new(),
+            absent: BTreeSet::new(),
+            damaged: BTreeMap::new(),
+        })
+    }
+
+    /// The inodes that have changed after the older cut. A new access time does not count, and costs one read.
+    pub(super) async fn candidates(&self, progress: Progress<'_>) -> Result<BTreeSet<Ino>> {
+        let (disk, mut found) = (self.live.disk(), BTreeSet::new());
+        let mut changed = Changed::after(disk, self.counter);
+        while let Some(batch) = changed.next(disk).await? {
+            let (inodes, others): (Vec<_>, Vec<_>) =
+                batch.into_iter().partition(|(block, tag)| tag.kind == Kind::Inode && block.pack() == tag.owner);
+            found.extend(others.iter().map(|(_, tag)| Ino(tag.owner)));
+            for some in inodes.chunks(REQUEST_INODES) {
+                let reads = read_each(disk, &Vec::from_iter(some.iter().map(|(block, _)| *block))).await?;
+                let is_old = |read: sld::BlockRead| {
+                    read.tag.kind == Kind::Inode
+                        && Some(Age::of(&read.data)).is_some_and(|age| age.since < self.numbers.0 && age.until.is_none())
+                };
+                found.extend(
+                    some.iter().zip(reads).filter_map(|((_, tag), read)| (!read.is_ok_and(is_old)).then_some(Ino(tag.owner))),
+                );
+            }
+            let (done, total) = changed.progress();
+            progress("searching for changes", done, total);
+        }
+        Ok(found)
+    }
+
+    /// Notes damage, if the stream passes over it.
+    fn tolerate<T: Default>(&mut self, ino: Ino, result: Result<T>) -> Result<T> {
+        match result {
+            Err(error) if error.is_damage() && self.lacks.is_some() => {
+                self.damaged.insert(ino, error.to_string());
+                Ok(T::default())
+            }
+            result => result,
+        }
+    }
+
+    /// Like [`Pair::changes`], for a target that leaves out some names before and after, and lacks some inodes.
+    pub(super) async fn changes_for(
+        &mut self,
+        exclude: &[Exclusions; 2],
+        lacks: &'a Lacks,
+        progress: Progress<'_>,
+    ) -> Result<Vec<Change>> {
+        self.lacks = Some(lacks);
+        for (side, exclude) in self.sides.iter_mut().zip(exclude) {
+            side.leave_out(exclude).await?;
+        }
+        for (ino, lack) in lacks.iter().map(|(number, lack)| (Ino(*number), lack)).filter(|(ino, _)| *ino != TOP) {
+            let mut below = BTreeSet::from_iter(lack.is_whole.then_some(ino));
+            let walk = async {
+                if !lack.surplus.is_empty() {
+                    self.sides[0].locate(ino).await?;
+                }
+                if lack.is_whole && !self.whole.contains(&ino) {
+                    let (inode, names) = self.sides[1].named(ino).await?;
+                    if inode.is_some_and(|inode| inode.is_directory()) && !names.is_empty() {
+                        self.sides[1].walk(ino, &mut below).await?;
+                    }
+                }
+                Ok(true)
+            };
+            let walked = Box::pin(walk).await;
+            if self.tolerate(ino, walked)? {
+                self.forced.insert(ino);
+                self.whole.extend(below);
+            }
+        }
+        self.changes(progress).await
     }
 
     /// All inodes that differ, by their numbers.
     pub(super) async fn changes(&mut self, progress: Progress<'_>) -> Result<Vec<Change>> {
-        let (mut changed, mut pending) = (Changed::after(self.live.disk(), self.counter), BTreeSet::new());
-        while let Some(batch) = changed.next(self.live.disk()).await? {
-            pending.extend(batch.iter().map(|(_, tag)| Ino(tag.owner)));
-            let (done, total) = changed.progress();
-            progress("searching for changes", done, total);
-        }
-        if self.sides[0].top != self.sides[1].top {
+        let mut pending = Box::pin(self.candidates(progress)).await?;
+        pending.extend(self.whole.iter().chain(&self.forced).chain(self.sides.iter().flat_map(|side| side.excluded.values())));
+        if self.sides[0].top != self.sides[1].top || self.sides[0].exclude != self.sides[1].exclude {
             for side in &self.sides {
                 pending.insert(side.top);
                 side.walk(side.top, &mut pending).await?;
             }
         }
         let mut judged = BTreeMap::new();
+        self.judge(pending, &mut judged, progress).await?;
+        if self.lacks.is_some() {
+            // A name that comes or goes only in the copy changes the time of its directory there.
+            let moved = judged.values().flatten().flat_map(|change| change.only_in(0).chain(change.only_in(1)));
+            let is_unchanged = |dir: &Ino| *dir != TOP && judged.get(dir).is_none_or(Option::is_none);
+            self.forced = moved.map(|name| name.dir).filter(is_unchanged).collect();
+            self.judge(self.forced.clone(), &mut judged, progress).await?;
+        }
+        let mut changes = Vec::from_iter(judged.into_values().flatten());
+        for (side, dir, entry) in std::mem::take(&mut self.entered) {
+            // Only a flagged entry may lead nowhere.
+            if self.absent.contains(&(side, entry.ino))
+                && let Some(name) = self.sides[side].inside(dir, entry.name).await?
+            {
+                let mut lost = Change { ino: entry.ino, is_lost: true, ..Change::default() };
+                lost.names[side].push(name);
+                changes.push(lost);
+            }
+        }
+        self.live.require_snapshots(&[self.numbers.0, self.numbers.1])?;
+        Ok(changes)
+    }
+
+    /// Compares some inodes, and those that they lead to.
+    async fn judge(
+        &mut self,
+        mut pending: BTreeSet<Ino>,
+        judged: &mut BTreeMap<Ino, Option<Change>>,
+        progress: Progress<'_>,
+    ) -> Result<()> {
         while !pending.is_empty() {
             progress("comparing files", judged.len() as u64, (judged.len() + pending.len()) as u64);
-            let some = Vec::from_iter(std::iter::from_fn(|| pending.pop_first()).take(REQUEST_INODES));
+            let (some, mut found) =
+                (Vec::from_iter(std::iter::from_fn(|| pending.pop_first()).take(REQUEST_INODES)), BTreeSet::new());
             let blocks = Vec::from_iter(some.iter().map(|ino| ino.block()));
             for side in &self.sides {
                 side.view.disk().preload(&blocks).await;
@@ -294,24 +505,30 @@ impl<'a> Pair<'a> {
             }
             for ino in some {
                 let mut further = BTreeSet::new();
-                judged.insert(ino, self.compare(ino, &mut further).await?);
-                pending.extend(further);
+                let compared = Box::pin(self.compare(ino, &mut further)).await;
+                judged.insert(ino, self.tolerate(ino, compared)?);
+                found.extend(further);
             }
-            pending.retain(|ino| !judged.contains_key(ino));
+            pending.extend(found.into_iter().filter(|ino| !judged.contains_key(ino)));
         }
-        self.live.require_snapshots(&[self.numbers.0, self.numbers.1])?;
-        Ok(judged.into_values().flatten().collect())
+        Ok(())
     }
 
     /// Adds the inodes to `further` that may differ although they have not changed.
     async fn compare(&mut self, ino: Ino, further: &mut BTreeSet<Ino>) -> Result<Option<Change>> {
-        let inodes = [self.sides[0].inode(ino).await?, self.sides[1].inode(ino).await?];
-        let names = [self.sides[0].names(inodes[0].as_ref()).await?, self.sides[1].names(inodes[1].as_ref()).await?];
-        let is_top = self.sides.iter().all(|side| side.top == ino);
-        let (mut change, mut is_touched) = (Change { ino, names, pieces: Vec::new(), is_modified: false }, false);
+        let ((old, old_names), is_unreadable) = match self.sides[0].named(ino).await {
+            // The target gets such an inode anew.
+            Err(error) if error.is_damage() && self.lacks.is_some() => (Default::default(), true),
+            old => (old?, false),
+        };
+        let (new, new_names) = self.sides[1].named(ino).await?;
+        let (inodes, is_top) = ([old, new], self.sides.iter().all(|side| side.top == ino));
+        self.absent.extend((0..2).filter(|side| inodes[*side].is_none()).map(|side| (side, ino)));
+        let is_whole = self.whole.contains(&ino) && !is_top;
+        let (mut change, mut is_touched) = (Change { ino, names: [old_names, new_names], is_whole, ..Change::default() }, false);
         let [was_inside, is_inside] = [0, 1].map(|side| !change.names[side].is_empty() || is_top);
         match &inodes {
-            [Some(old), Some(new)] if was_inside && is_inside => {
+            [Some(old), Some(new)] if was_inside && is_inside && !is_whole => {
                 let is_flat = |inode: &Inode| inode.root().map_or(true, |root| inode.is_directory() && root.level() == 0);
                 let records = if is_flat(old) || is_flat(new) { Vec::new() } else { self.records(ino).await? };
                 if new.is_directory() {
@@ -326,11 +543,14 @@ impl<'a> Pair<'a> {
                     (facts, inode.attribute_block, inode.attributes_inline.clone())
                 };
                 change.is_modified = essence(old) != essence(new) || !change.pieces.is_empty();
-                is_touched = old.age.since != new.age.since || !further.is_empty();
+                is_touched = old.age.since != new.age.since || !further.is_empty() || self.forced.contains(&ino);
+                if let Some(lack) = self.lacks.and_then(|lacks| lacks.get(&ino.0)) {
+                    change.pieces.extend(pieces_within(new, &runs[1], &lack.ranges));
+                }
             }
             [old, Some(new)] if is_inside => {
                 change.pieces = pieces(None, (new, &self.sides[1].runs(new).await?), Vec::new());
-                if new.is_directory() && old.is_some() {
+                if new.is_directory() && (old.is_some() || is_unreadable) && !is_whole {
                     self.sides[1].walk(ino, further).await?;
                 }
             }
@@ -360,7 +580,7 @@ impl<'a> Pair<'a> {
     }
 
     /// Finds the inodes whose entries differ in the changed leaves of a directory.
-    async fn compare_entries(&self, dirs: [&Inode; 2], records: &[Record], further: &mut BTreeSet<Ino>) -> Result<()> {
+    async fn compare_entries(&mut self, dirs: [&Inode; 2], records: &[Record], further: &mut BTreeSet<Ino>) -> Result<()> {
         let mut ranges = BTreeSet::new();
         if dirs.iter().any(|dir| dir.root().is_ok_and(|root| root.level() == 0)) {
             ranges.insert((0, None));
@@ -370,10 +590,15 @@ impl<'a> Pair<'a> {
             ranges.insert((leaf.low, leaf.high));
         }
         for (low, high) in ranges {
-            let mut sets = Vec::new();
+            let (mut sets, mut all) = (Vec::new(), Vec::new());
             for (side, dir) in self.sides.iter().zip(dirs) {
                 let entries = side.entries(dir, low, high).await?;
-                sets.push(BTreeSet::from_iter(entries.into_iter().map(|entry| (entry.ino, entry.seq, entry.flagged))));
+                sets.push(BTreeSet::from_iter(entries.iter().map(|entry| (entry.ino, entry.seq, entry.flagged))));
+                all.push(entries);
+            }
+            for (side, entries) in all.into_iter().enumerate() {
+                let is_own = |entry: &Entry| !entry.flagged && !sets[1 - side].contains(&(entry.ino, entry.seq, false));
+                self.entered.extend(entries.into_iter().filter(is_own).map(|entry| (side, dirs[side].ino, entry)));
             }
             further.extend(sets[0].symmetric_difference(&sets[1]).map(|(ino, ..)| *ino));
             // A flagged name can pass to another inode without a change of its entries.
@@ -402,14 +627,15 @@ impl FileSystem {
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<Vec<Difference>>> {
         Box::pin(async move {
-            let mut lines = Vec::new();
-            for change in Pair::open(self, from, to, scope).await?.changes(progress).await? {
-                let [mut gone, mut new] = [0, 1].map(|side| change.only_in(side).map(|name| name.path.clone()));
+            let (mut lines, mut pair) = (Vec::new(), Pair::open(self, from, to, scope).await?);
+            for change in pair.changes(progress).await? {
+                let sides = &pair.sides;
+                let [mut gone, mut new] = [0, 1].map(|side| change.only_in(side).map(move |name| sides[side].path(name)));
                 lines.extend(std::iter::from_fn(|| match (gone.next(), new.next()) {
                     (Some(old), Some(new)) => Some(Difference::Renamed(old, new)),
                     (old, new) => old.map(Difference::Removed).or(new.map(Difference::Added)),
                 }));
-                let path = change.names[1].first().map(|name| name.path.clone());
+                let path = change.names[1].first().filter(|_| change.is_modified).map(|name| sides[1].path(name));
                 let counts = change.is_modified && (path.is_some() || scope.only.is_none());
                 lines.extend(counts.then(|| Difference::Modified(path.unwrap_or_default())));
             }

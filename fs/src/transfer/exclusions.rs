@@ -38,4 +38,47 @@ impl Exclusions {
     pub fn patterns(&self) -> &[String] {
         &self.0
     }
+
+    /// The excluded paths.
+    pub(super) fn paths(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().filter_map(|pattern| pattern.strip_prefix('/'))
+    }
+
+    /// Whether a pattern excludes this name at each depth.
+    pub(super) fn has_name(&self, name: &[u8]) -> bool {
+        self.0.iter().any(|pattern| matches(pattern.as_bytes(), name))
+    }
+}
+
+/// It returns only to the last `*`, so no name makes it slow.
+fn matches(pattern: &[u8], name: &[u8]) -> bool {
+    let (mut wanted, mut at, mut star) = (0, 0, None);
+    while at < name.len() {
+        match (pattern.get(wanted), star) {
+            (Some(b'*'), _) => (wanted, star) = (wanted + 1, Some((wanted + 1, at))),
+            (Some(b'?'), _) => {
+                let rest_of_letter = name[at + 1..].iter().take_while(|byte| **byte & 0xc0 == 0x80).count();
+                (wanted, at) = (wanted + 1, at + 1 + rest_of_letter);
+            }
+            (Some(byte), _) if *byte == name[at] => (wanted, at) = (wanted + 1, at + 1),
+            (_, Some((after, from))) => (wanted, at, star) = (after, from + 1, Some((after, from + 1))),
+            (_, None) => return false,
+        }
+    }
+    pattern[wanted..].iter().all(|byte| *byte == b'*')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_name_paths_or_names() {
+        let new = |patterns: &[&str]| Exclusions::new(&Vec::from_iter(patterns.iter().map(ToString::to_string)));
+        let all = new(&["*.t?p", "cache/", "a//b/", "/c"]).unwrap();
+        assert_eq!(Vec::from_iter(all.paths()), ["a/b", "c"]);
+        assert!([".tmp", "x.t.täp", "cache"].iter().all(|name| all.has_name(name.as_bytes())));
+        assert!(!["x.tmpl", "c", "caches"].iter().any(|name| all.has_name(name.as_bytes())));
+        assert!(["", "/", "../x", "/a/*"].iter().all(|pattern| new(&[pattern]).is_err()));
+    }
 }

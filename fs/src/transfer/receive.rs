@@ -6,15 +6,26 @@
 //! - A record is applied only after its frame has passed its checksum.
 //! - Two receivers never work in one target.
 //!
-//! Excludes: the effect of each record (`tree`), and the snapshots of a target that is Pulsar (the caller).
+//! - `stage` keeps a stream apart until its end, and then runs the last step.
+//! - `effect` applies the steps of version 2, and `tree` the records of version 1. `facts` sets the attributes for both.
+//! - `compare` finds what a copy lacks.
+//!
+//! Excludes: the snapshots of a target that is Pulsar (the caller).
 
+mod compare;
+mod cursor;
+mod effect;
+mod facts;
+mod stage;
 mod tree;
 
-use crate::transfer::OWN_DIRECTORY;
-use crate::transfer::record::{self, Decoder, Record, StreamError, Subject, Version};
+use crate::transfer::record::{self, Beginning, Decoder, Record, StreamError, Subject, Version};
+use crate::transfer::step::{Header, Note, Purpose};
+use crate::transfer::{Exclusions, OWN_DIRECTORY};
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+use stage::{LOGS, Phase, Run};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
@@ -23,6 +34,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tree::{DIRECTORY, Tree};
 
+pub use effect::Tally;
+pub use facts::Refused;
 pub use tree::Omissions;
 
 const STATE: &str = "state.json";
@@ -30,8 +43,19 @@ const DRAFT: &str = "state.new";
 /// The staging directories of a stream and of a restore.
 const STAGING: &str = "staging";
 const RESTORING: &str = "restore";
+/// The directory of a staged stream, and that of the names that the receiver has moved aside.
+const RUN: &str = "run";
+const ASIDE: &str = "aside";
+/// A file that keeps some space, so that a full target can store its state and stage removals.
+const SPARE: &str = "spare";
+const SPARE_BYTES: u64 = 256 << 10;
+/// The space that a change needs if a snapshot keeps the old version of each block.
+const COPY_BYTES: u64 = 8 << 10;
 /// The interval at which the receiver stores its position.
 const SAVE_EVERY: Duration = Duration::from_secs(5);
+
+/// The remedy for a copy on which no stream of changes fits.
+const MENDS: &str = "'pulsar replicate verify --repair' mends it";
 
 /// What a target has received.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,11 +64,55 @@ pub struct TargetState {
     pub current: Option<Version>,
     /// The directory of the source that this stream has carried.
     pub source: record::Path,
-    /// The stream that it has in part, and the number of its durable records.
+    /// The stream of version 1 that it has applied in part, and the number of its durable records.
     pub running: Option<(Subject, u64)>,
     /// Whether it lacks files that it has refused. Later streams then skip such files too, because they build on them.
     #[serde(default)]
     pub has_gaps: bool,
+    /// The stream that it stages, or whose last step has not ended.
+    #[serde(default)]
+    run: Option<Run>,
+    /// How it falls short of its snapshot.
+    #[serde(default)]
+    pub tally: Tally,
+    /// The file system whose inodes have given the numbers of its lacks.
+    #[serde(default)]
+    pub numbered_by: [u8; 16],
+    /// The number of differences that the last comparison has found without mending them, and the first few.
+    #[serde(default)]
+    pub differences: (u64, Vec<Note>),
+    /// The snapshot to which its lacks refer, if that is not the current one. The next stream must start there.
+    #[serde(default)]
+    pub compared: Option<Version>,
+    /// Whether a dropped stream has left it between two snapshots.
+    #[serde(default)]
+    pub is_torn: bool,
+    /// What it leaves out.
+    #[serde(default)]
+    pub exclude: Exclusions,
+}
+
+/// A stream that a target has in part.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Partial {
+    /// Its subject.
+    pub subject: Subject,
+    /// Its version.
+    pub version: u32,
+    /// The number of its durable records.
+    pub position: u64,
+    /// Whether it has stopped for lack of space.
+    pub is_full: bool,
+}
+
+impl Partial {
+    /// The command that continues it.
+    pub fn command(&self) -> String {
+        let Subject { from, to, .. } = &self.subject;
+        let from = from.as_ref().map(|from| format!(" --from {}", from.name)).unwrap_or_default();
+        let format = if self.version > 1 { " --format 2" } else { "" };
+        format!("pulsar send FS@{}{from}{format} --resume {}", to.name, self.position)
+    }
 }
 
 /// Why a receiver has stopped.
@@ -62,6 +130,14 @@ pub enum ReceiveError {
     /// The target cannot hold one file, but it can hold others.
     #[error("cannot {0}: {1}")]
     File(String, io::Error),
+    /// The target cannot stage the stream, and has dropped it.
+    #[error("it has {free} bytes free, and needs {needed} to stage the stream")]
+    NoRoom {
+        /// The bytes that the stream needs at least.
+        needed: u64,
+        /// The free bytes.
+        free: u64,
+    },
 }
 
 impl ReceiveError {
@@ -87,8 +163,11 @@ pub struct Target<'a> {
     sync: Sync<'a>,
     /// Its state.
     pub state: TargetState,
-    /// Whether a stream continues without the files that the target refuses.
+    /// Whether a stream replaces a partial one, and one of version 1 continues without the files that the target refuses.
     pub may_skip: bool,
+    /// The space that each change needs besides its data.
+    step_bytes: u64,
+    save_every: Duration,
 }
 
 fn read_state(own: &OwnedFd) -> Result<TargetState> {
@@ -96,10 +175,45 @@ fn read_state(own: &OwnedFd) -> Result<TargetState> {
         Err(Errno::NOENT) => return Ok(TargetState::default()),
         file => File::from(file.map_err(cannot("read its state"))?),
     };
-    serde_json::from_reader(io::BufReader::new(file)).map_err(cannot("read its state"))
+    let mut state: TargetState = serde_json::from_reader(io::BufReader::new(file)).map_err(cannot("read its state"))?;
+    let is_gone = |name: &str| rustix::fs::statat(own, name, rustix::fs::AtFlags::SYMLINK_NOFOLLOW).err() == Some(Errno::NOENT);
+    state.run.take_if(|run| run.phase == Phase::Staging && is_gone(&format!("{RUN}/{}", LOGS[0])));
+    // The administrator removes that directory.
+    if is_gone(ASIDE) {
+        state.tally.moved_aside = 0;
+    }
+    Ok(state)
 }
 
 impl TargetState {
+    /// The stream that it has in part.
+    pub fn partial(&self) -> Option<Partial> {
+        let staged = self.run.as_ref().map(|run| (&run.header.subject, run.version, run.position, run.is_full));
+        let (subject, version, position, is_full) =
+            staged.or(self.running.as_ref().map(|(subject, at)| (subject, 1, *at, false)))?;
+        Some(Partial { subject: subject.clone(), version, position, is_full })
+    }
+
+    /// Whether a stream has begun to change the copy, and has not ended.
+    pub fn is_in_place(&self) -> bool {
+        self.running.is_some() || self.run.as_ref().is_some_and(|run| run.phase > Phase::Staging)
+    }
+
+    /// Whether a stream has arrived, and waits only for its last step.
+    pub fn has_arrived(&self) -> bool {
+        self.run.as_ref().is_some_and(Run::has_arrived)
+    }
+
+    /// The snapshot from which the next stream must start.
+    pub fn base(&self) -> Option<&Version> {
+        self.compared.as_ref().or(self.current.as_ref())
+    }
+
+    /// The number of differences that it asks for, and that no stream has tried to mend.
+    pub fn pending(&self) -> u64 {
+        self.tally.lacks.values().filter(|lack| !lack.is_skipped || lack.is_doubted).map(compare::count).sum()
+    }
+
     /// Reads the state of a directory without changing anything. A missing directory has received nothing.
     ///
     /// # Errors
@@ -131,7 +245,18 @@ impl<'a> Target<'a> {
             }
             locked => locked.map_err(cannot("lock it"))?,
         }
-        Ok(Target { state: read_state(&own)?, root, own, sync, may_skip: false })
+        Ok(Target { state: read_state(&own)?, root, own, sync, may_skip: false, step_bytes: 0, save_every: SAVE_EVERY })
+    }
+
+    /// Tells that snapshots keep the target's old blocks, so that each change needs space.
+    pub fn expect_snapshots(&mut self) {
+        self.step_bytes = COPY_BYTES;
+    }
+
+    /// Frees the spare file if the target is full.
+    fn use_spare(&self) -> bool {
+        let is_full = facts::free_bytes(&self.own).is_ok_and(|free| free.is_some_and(|free| free < SPARE_BYTES));
+        is_full && rustix::fs::unlinkat(&self.own, SPARE, rustix::fs::AtFlags::empty()).is_ok()
     }
 
     /// Whether it has no names but the receiver's own directory and an empty `lost+found`.
@@ -146,6 +271,8 @@ impl<'a> Target<'a> {
 
     /// Makes all changes durable, and then the state.
     fn save(&self) -> Result<()> {
+        #[cfg(test)]
+        tests::risk_death();
         (self.sync)(&self.root).map_err(cannot("make its changes durable"))?;
         let write = || {
             let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -154,59 +281,141 @@ impl<'a> Target<'a> {
             rustix::fs::renameat(&self.own, DRAFT, &self.own, STATE)?;
             io::Result::Ok(rustix::fs::fsync(&self.own)?)
         };
-        write().map_err(cannot("store its state"))
+        write().or_else(|error| if self.use_spare() { write() } else { Err(error) }).map_err(cannot("store its state"))
     }
 
     /// Whether the target has a part of this stream.
     pub fn continues(&self, subject: &Subject) -> bool {
         let identity = |subject: &Subject| (subject.from.as_ref().map(|from| from.uuid), subject.to.uuid, subject.dir.clone());
-        self.state.running.as_ref().is_some_and(|(own, _)| identity(own) == identity(subject))
+        self.state.partial().is_some_and(|own| identity(&own.subject) == identity(subject))
     }
 
-    /// The number of records of a stream that the target has. Fails if it cannot take the stream.
-    fn position_in(&self, subject: &Subject, skipped: u64) -> Result<u64> {
-        let mismatch = |text: String| Err(ReceiveError::Mismatch(text));
-        let TargetState { current, source, running, .. } = &self.state;
-        let position = match (running, current) {
-            (Some((_, position)), _) if self.continues(subject) => *position,
-            (Some((own, position)), _) => {
-                let (name, from) =
-                    (&own.to.name, own.from.as_ref().map(|from| format!(" --from {}", from.name)).unwrap_or_default());
-                return mismatch(format!(
-                    "it has a part of {name}; finish that with 'pulsar send FS@{name}{from} --resume {position}'"
-                ));
+    /// Fails unless the target can begin a stream.
+    fn require_base(&self, subject: &Subject) -> Result<()> {
+        let text = match (self.state.base(), &subject.from) {
+            _ if self.state.is_torn && self.state.compared.is_none() => {
+                format!("a dropped stream has left it between two snapshots; {MENDS}, or a whole stream with --force replaces it")
             }
-            (None, Some(own)) if subject.from.as_ref().is_some_and(|from| from.name == own.name && from.uuid != own.uuid) => {
-                return mismatch(format!("its snapshot {} differs from the source's; choose an empty directory", own.name));
+            (Some(own), Some(from)) if from.name == own.name && from.uuid != own.uuid => {
+                format!("its snapshot {} differs from the source's; {MENDS}", own.name)
             }
-            (None, Some(own)) if subject.from.as_ref().is_none_or(|from| from.uuid != own.uuid) => {
-                return mismatch(format!(
-                    "it has the snapshot {0}, so the stream must come from 'pulsar send --from {0}'",
-                    own.name
-                ));
+            (Some(own), from) if from.as_ref().is_none_or(|from| from.uuid != own.uuid) => {
+                format!("it has the snapshot {0}, so the stream must come from 'pulsar send --from {0}'", own.name)
             }
-            (None, Some(_)) if *source != subject.dir => {
-                return mismatch(format!("it is a copy of the directory {source}, so 'pulsar send' needs that as --dir"));
+            (Some(_), _) if self.state.source != subject.dir => {
+                format!("it is a copy of the directory {}, so 'pulsar send' needs that as --dir", self.state.source)
             }
-            (None, None) if subject.from.is_some() => {
-                return mismatch("it has received nothing yet, so the stream must come from 'pulsar send' without --from".into());
+            (None, Some(_)) => "it has received nothing yet, so the stream must come from 'pulsar send' without --from".into(),
+            (None, None) if !self.is_empty()? => {
+                "the first stream needs an empty directory; 'pulsar replicate verify --repair' adopts one with files".into()
             }
-            (None, None) if !self.is_empty()? => return mismatch("the first stream needs an empty directory".into()),
-            (None, _) => 0,
+            _ => return Ok(()),
         };
-        if skipped > position {
-            mismatch(format!("it lacks records of the stream; send it with --resume {position}"))
-        } else {
-            Ok(position)
-        }
+        Err(ReceiveError::Mismatch(text))
     }
 
-    /// Applies a stream whose beginning the caller has read. The caller must then call [`Target::finish`].
+    /// Removes all that a torn copy has.
+    fn wipe(&mut self) -> Result<()> {
+        let mut names = tree::names_in(&self.root).map_err(cannot("list it"))?;
+        names.retain(|name| name != OWN_DIRECTORY.as_bytes());
+        names.iter().try_for_each(|name| tree::remove_all(&self.root, name)).map_err(cannot("empty it"))?;
+        self.state = TargetState::default();
+        self.save()
+    }
+
+    /// Makes sure that the target can take a stream, and drops a partial one that this replaces. Returns the stream's position.
+    fn admit(&mut self, Beginning { header, version, .. }: &Beginning) -> Result<u64> {
+        let (subject, is_in_place) = (&header.subject, self.state.is_in_place());
+        let steps = |header: &Header| (header.source, header.exclude.clone(), header.answers, header.plan);
+        let replaces_all = self.may_skip && subject.from.is_none();
+        if let Some(partial) = self.state.partial() {
+            let has_same_steps = self.state.run.as_ref().is_none_or(|run| steps(&run.header) == steps(header));
+            let may_drop = match (self.continues(subject), is_in_place) {
+                (true, _) if partial.version == *version && has_same_steps => return Ok(partial.position),
+                (true, true) => subject.is_replica || replaces_all,
+                (true, false) => true,
+                (false, true) => replaces_all,
+                (false, false) => (subject.is_replica || self.may_skip) && self.require_base(subject).map(|()| true)?,
+            };
+            if !may_drop {
+                let (name, command) = (&partial.subject.to.name, partial.command());
+                let text =
+                    format!("it has a part of {name}; finish that with '{command}', or drop it with 'pulsar receive --drop'");
+                return Err(ReceiveError::Mismatch(text));
+            }
+            self.drop_run()?;
+        }
+        if self.state.is_torn && replaces_all {
+            self.wipe()?;
+        }
+        self.require_base(subject)?;
+        if subject.from.is_some() && header.exclude[0] != self.state.exclude {
+            let text =
+                format!("it leaves out {:?}, so 'pulsar send' needs just those as --exclude", self.state.exclude.patterns());
+            return Err(ReceiveError::Mismatch(text));
+        }
+        Ok(0)
+    }
+
+    /// Reads a stream whose beginning the caller has read. Unless it is a comparison, [`Target::commit`] must follow.
+    /// Returns what the target has refused of a stream of version 1 in place.
     ///
     /// # Errors
     /// If the stream is bad, or does not fit the target. The stored position lets another stream continue.
-    pub fn receive(&mut self, stream: &mut Decoder<impl Read>, subject: &Subject, skipped: u64) -> Result<Omissions> {
-        let mut position = self.position_in(subject, skipped)?;
+    pub fn take(&mut self, stream: &mut Decoder<impl Read>, beginning: &Beginning) -> Result<Omissions> {
+        if let Purpose::Compare(how) = beginning.header.purpose {
+            return self.compare(stream, &beginning.header, how).map(|()| Omissions::default());
+        }
+        let (position, mut beginning) = (self.admit(beginning)?, beginning.clone());
+        if beginning.skipped > position {
+            return Err(ReceiveError::Mismatch(format!("it lacks records of the stream; send it with --resume {position}")));
+        }
+        // A whole stream needs no more space to stage, but the records of version 1 cannot move a tree afterwards.
+        if beginning.header.subject.from.is_none() {
+            beginning.header.purpose = if beginning.version == 1 { Purpose::InPlace } else { Purpose::Stage };
+        }
+        let is_in_place = self.state.running.is_some() || beginning.header.purpose == Purpose::InPlace;
+        if beginning.version == 1 && is_in_place && self.state.run.is_none() {
+            let omissions = self.receive(stream, &beginning.header.subject, beginning.skipped)?;
+            return self.end_in_place(&beginning.header).map(|()| omissions);
+        }
+        self.stage(stream, &beginning).map(|()| Omissions::default())
+    }
+
+    /// Drops the stream that the target has in part. If that has begun to change the copy, the copy is torn.
+    ///
+    /// # Errors
+    /// If the target refuses.
+    pub fn drop_run(&mut self) -> Result<()> {
+        let (is_in_place, was_staged) = (self.state.is_in_place(), self.state.run.take().is_some());
+        if is_in_place {
+            self.state.is_torn = self.state.current.is_some() || !self.is_empty()?;
+            (self.state.running, self.state.compared) = (None, None);
+            // A full target may need the space of its staging directories first.
+            let _ = self.save();
+        } else if let Ok(dir) = self.run_directory() {
+            tree::remove_all(&dir, LOGS[0].as_bytes()).map_err(cannot("empty its staging directory"))?;
+            rustix::fs::fsync(&dir).map_err(cannot("empty its staging directory"))?;
+        }
+        self.clear(RUN).and_then(|()| self.clear(STAGING))?;
+        // Without its log, a staged stream counts for nothing.
+        self.save().or_else(|error| if was_staged && !is_in_place { Ok(()) } else { Err(error) })
+    }
+
+    /// Drops a stream on a target whose own snapshots tell what has changed. The next stream then finds that, and refuses.
+    ///
+    /// # Errors
+    /// If the target refuses.
+    pub fn forget_stream(&mut self) -> Result<()> {
+        (self.state.is_torn, self.state.compared) = (false, None);
+        if self.state.is_in_place() { self.end_stream() } else { self.drop_run() }
+    }
+
+    /// Applies a stream of version 1 in place.
+    fn receive(&mut self, stream: &mut Decoder<impl Read>, subject: &Subject, skipped: u64) -> Result<Omissions> {
+        let mut position = self.state.running.as_ref().map_or(0, |(_, position)| *position);
+        // The last step of a staged stream must not stop halfway.
+        let skips = self.state.run.is_some() || !self.state.tally.lacks.is_empty();
         if self.state.running.is_none() {
             self.clear(STAGING)?;
         }
@@ -220,7 +429,9 @@ impl<'a> Target<'a> {
             };
             if number == position {
                 match tree.apply(&record) {
-                    Err(why @ ReceiveError::File(..)) if self.may_skip || (self.state.has_gaps && !tree.would_drop(&record)) => {
+                    Err(why @ ReceiveError::File(..))
+                        if self.may_skip || ((skips || self.state.has_gaps) && !tree.would_drop(&record)) =>
+                    {
                         if !std::mem::replace(&mut self.state.has_gaps, true) {
                             saved = self.store(subject, position)?;
                         }
@@ -229,7 +440,7 @@ impl<'a> Target<'a> {
                     applied => applied?,
                 }
                 position += 1;
-                if record == Record::Barrier || saved.elapsed() > SAVE_EVERY {
+                if record == Record::Barrier || saved.elapsed() >= self.save_every {
                     saved = self.store(subject, position)?;
                 }
             }
@@ -248,15 +459,32 @@ impl<'a> Target<'a> {
     /// # Errors
     /// If the target refuses.
     pub fn finish(&mut self, version: &Version, source: &record::Path) -> Result<()> {
-        (self.state.current, self.state.source) = (Some(version.clone()), source.clone());
-        self.end_stream()
+        let state = &mut self.state;
+        match state.run.take().filter(|run| run.phase == Phase::Done) {
+            Some(Run { header, version, tally, .. }) => {
+                state.numbered_by = if version > 1 { header.source } else { state.numbered_by };
+                let [_, exclude] = header.exclude;
+                (state.tally, state.exclude) = (tally, exclude);
+            }
+            None if state.base().is_none_or(|base| base.uuid != version.uuid) => state.tally.lacks.clear(),
+            None => {}
+        }
+        (state.current, state.source, state.compared, state.is_torn) = (Some(version.clone()), source.clone(), None, false);
+        self.end_stream()?;
+        // A snapshot would keep the blocks of the spare file.
+        if self.step_bytes == 0 {
+            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let spare = rustix::fs::openat(&self.own, SPARE, flags, Mode::RUSR | Mode::WUSR);
+            let _ = spare.and_then(|spare| rustix::fs::fallocate(spare, rustix::fs::FallocateFlags::empty(), 0, SPARE_BYTES));
+        }
+        Ok(())
     }
 
     /// The state comes first, because a stream that continues needs the staging directory.
     fn end_stream(&mut self) -> Result<()> {
-        self.state.running = None;
+        (self.state.running, self.state.run) = (None, None);
         self.save()?;
-        self.clear(STAGING)
+        self.clear(RUN).and_then(|()| self.clear(STAGING))
     }
 
     fn clear(&self, staging: &str) -> Result<()> {
@@ -269,7 +497,7 @@ impl<'a> Target<'a> {
     /// If the stream is bad, or the target refuses.
     pub fn restore(&mut self, stream: &mut Decoder<impl Read>) -> Result<Omissions> {
         // The position of a partial stream means nothing in the restored tree.
-        if self.state.running.is_some() {
+        if self.state.partial().is_some() {
             self.end_stream()?;
         }
         self.clear(RESTORING)?;
@@ -283,6 +511,12 @@ impl<'a> Target<'a> {
         self.clear(RESTORING).and_then(|()| (self.sync)(&self.root).map_err(cannot("make its changes durable")))?;
         Ok(tree.omissions)
     }
+}
+
+/// Removes a directory with all below it, whatever its modes and flags.
+pub(crate) fn remove_tree(dir: &Path) -> io::Result<()> {
+    let above = rustix::fs::open(dir.parent().unwrap_or(dir), DIRECTORY, Mode::empty())?;
+    Ok(tree::remove_all(&above, dir.file_name().unwrap_or_default().as_encoded_bytes())?)
 }
 
 impl Drop for Target<'_> {

@@ -1,21 +1,25 @@
-//! The format of a stream. `docs/format.md` describes its frames.
+//! The frames of a stream, and the records of version 1. `docs/format.md` describes them.
 //!
 //! Invariant: the types are the format of version 1. So their fields never change, and new variants need a new version.
 
+use super::step::{Header, Step};
 use crate::ops::Flags;
 use crate::store::directory::check_name;
 use crate::{FileKind, Time};
 use bytes::Bytes;
 use cluster::VecMap;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read};
 
 const MAGIC: &[u8; 8] = b"PLSRSEND";
-const VERSION: u32 = 1;
+/// The versions that this program reads.
+pub const VERSIONS: [u32; 2] = [1, 2];
 /// The size limit of a record.
 pub const RECORD_BYTES_MAX: usize = 2 << 20;
 
-type Checksum = [u8; 16];
+/// The first bytes of a blake3.
+pub type Checksum = [u8; 16];
 
 /// A path below the target, without a leading slash. The empty one is the target itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -138,7 +142,7 @@ pub enum Record {
     End,
 }
 
-fn checksum(previous: &Checksum, record: &[u8]) -> Checksum {
+pub(super) fn checksum(previous: &Checksum, record: &[u8]) -> Checksum {
     let mut sum = Checksum::default();
     blake3::Hasher::new().update(previous).update(record).finalize_xof().fill(&mut sum);
     sum
@@ -161,13 +165,18 @@ pub struct Encoder {
 
 impl Default for Encoder {
     fn default() -> Self {
-        Encoder { bytes: [&MAGIC[..], &VERSION.to_le_bytes()].concat(), previous: Checksum::default() }
+        Encoder::of_version(1)
     }
 }
 
 impl Encoder {
-    /// Adds a record. Returns false if it is too large.
-    pub fn add(&mut self, record: &Record) -> bool {
+    /// Begins a stream.
+    pub fn of_version(version: u32) -> Encoder {
+        Encoder { bytes: [&MAGIC[..], &version.to_le_bytes()].concat(), previous: Checksum::default() }
+    }
+
+    /// Adds a record or a step. Returns false if it is too large.
+    pub fn add(&mut self, record: &impl Serialize) -> bool {
         let Some(encoded) = postcard::to_stdvec(record).ok().filter(|bytes| bytes.len() <= RECORD_BYTES_MAX) else {
             return false;
         };
@@ -183,7 +192,7 @@ pub enum StreamError {
     #[error("the input is not a stream of 'pulsar send'")]
     Foreign,
     /// Its version is unknown.
-    #[error("the stream has version {0}, and this program reads only version {VERSION}; upgrade it")]
+    #[error("the stream has version {0}, and this program reads only versions 1 and 2; upgrade it")]
     Version(u32),
     /// It ends before its last record.
     #[error("the stream is cut off after {0} bytes")]
@@ -196,34 +205,68 @@ pub enum StreamError {
     Input(io::Error),
 }
 
+/// The beginning of a stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Beginning {
+    /// Its header. Version 1 has only the subject.
+    pub header: Header,
+    /// Its version.
+    pub version: u32,
+    /// The number of records that the sender has skipped.
+    pub skipped: u64,
+}
+
 /// Checks frames, and returns their records.
 #[derive(Debug)]
 pub struct Decoder<R> {
     input: R,
     /// The size of the good frames so far.
     pub bytes: u64,
-    previous: Checksum,
+    /// The checksum of the last frame. In a receiver's log each frame stands alone.
+    previous: Option<Checksum>,
 }
 
 impl<R: Read> Decoder<R> {
-    /// Reads the beginning of a stream. Returns its subject, and the number of records that the sender has skipped.
+    /// Reads the beginning of a stream.
     ///
     /// # Errors
     /// If the stream is foreign, damaged or cut off.
-    pub fn open(input: R) -> Result<(Self, Subject, u64), StreamError> {
-        let (mut decoder, mut magic, mut version) = (Decoder { input, bytes: 0, previous: Checksum::default() }, [0; 8], [0; 4]);
+    pub fn begin(input: R) -> Result<(Self, Beginning), StreamError> {
+        let (mut decoder, mut magic, mut version) = (Decoder { input, bytes: 0, previous: Some([0; 16]) }, [0; 8], [0; 4]);
         decoder.fill(&mut magic)?;
         if magic != *MAGIC {
             return Err(StreamError::Foreign);
         }
         decoder.fill(&mut version)?;
         decoder.bytes = 12;
-        match u32::from_le_bytes(version) {
-            VERSION => {}
+        let version = u32::from_le_bytes(version);
+        let (header, skipped) = match version {
+            1 => match decoder.record()? {
+                Record::Begin(subject, skipped) => (Header { subject, ..Header::default() }, skipped),
+                _ => return Err(StreamError::Foreign),
+            },
+            2 => match decoder.step()? {
+                Step::Begin(header, skipped) => (*header, skipped),
+                _ => return Err(StreamError::Foreign),
+            },
             other => return Err(StreamError::Version(other)),
+        };
+        Ok((decoder, Beginning { header, version, skipped }))
+    }
+
+    /// Reads the beginning of a stream of version 1. Returns its subject, and the number of records that the sender has skipped.
+    ///
+    /// # Errors
+    /// If the stream is foreign, damaged or cut off.
+    pub fn open(input: R) -> Result<(Self, Subject, u64), StreamError> {
+        match Decoder::begin(input)? {
+            (decoder, Beginning { header, version: 1, skipped }) => Ok((decoder, header.subject, skipped)),
+            _ => Err(StreamError::Foreign),
         }
-        let Record::Begin(subject, skipped) = decoder.record()? else { return Err(StreamError::Foreign) };
-        Ok((decoder, subject, skipped))
+    }
+
+    pub(super) fn of_log(input: R) -> Self {
+        Decoder { input, bytes: 0, previous: None }
     }
 
     fn fill(&mut self, buffer: &mut [u8]) -> Result<(), StreamError> {
@@ -238,14 +281,28 @@ impl<R: Read> Decoder<R> {
     /// # Errors
     /// If the stream is damaged or cut off.
     pub fn record(&mut self) -> Result<Record, StreamError> {
+        self.frame()
+    }
+
+    /// Reads the next step of version 2.
+    ///
+    /// # Errors
+    /// If the stream is damaged or cut off.
+    pub fn step(&mut self) -> Result<Step, StreamError> {
+        self.frame()
+    }
+
+    fn frame<T: DeserializeOwned>(&mut self) -> Result<T, StreamError> {
         let (mut length, mut sum) = ([0; 4], Checksum::default());
         self.fill(&mut length).and_then(|()| self.fill(&mut sum))?;
         let length = Some(u32::from_le_bytes(length) as usize).filter(|length| *length <= RECORD_BYTES_MAX);
         let mut encoded = vec![0; length.ok_or(StreamError::Damaged(self.bytes))?];
         self.fill(&mut encoded)?;
-        let record = (checksum(&self.previous, &encoded) == sum).then(|| postcard::from_bytes(&encoded).ok()).flatten();
+        let record = (checksum(&self.previous.unwrap_or_default(), &encoded) == sum)
+            .then(|| postcard::from_bytes(&encoded).ok())
+            .flatten();
         let record = record.ok_or(StreamError::Damaged(self.bytes))?;
-        (self.previous, self.bytes) = (sum, self.bytes + 20 + encoded.len() as u64);
+        (self.previous, self.bytes) = (self.previous.map(|_| sum), self.bytes + 20 + encoded.len() as u64);
         Ok(record)
     }
 }

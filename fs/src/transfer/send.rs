@@ -1,4 +1,4 @@
-//! Writes the records that take a target from one snapshot to another.
+//! Writes the records of version 1 that take a target from one snapshot to another.
 //!
 //! A stream of changes has three parts:
 //! 1. Names go, the deepest first. An inode that gets another name waits in the staging directory.
@@ -7,9 +7,9 @@
 //!
 //! A whole stream follows the tree, so its memory grows only with the depth and with the hard links.
 
-use super::changes::{Change, Pair, Piece, Scope, Side, pieces};
+use super::changes::{Change, Name, Pair, Piece, Scope, Side, pieces};
 use super::record::{Encoder, Facts, NewInode, Path, Record, Subject};
-use crate::error::{FsError, Result};
+use crate::error::{FsError, Result, present};
 use crate::ops::{FileSystem, Flags, xattr};
 use crate::snapshot::REQUEST_INODES;
 use crate::store::inode::{FileKind, Ino, Inode};
@@ -18,16 +18,16 @@ use crate::upkeep::check::Progress;
 use bytes::Bytes;
 use cluster::config::Snapshot;
 use cluster::{BLOCK_SIZE, BoxFuture};
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
 use tokio::sync::mpsc;
 
 /// The most bytes in one record.
 const WRITE_BYTES: u64 = 1 << 20;
 /// The sender passes its frames on when it has this many bytes.
-const BATCH_BYTES: usize = 128 << 10;
+pub(super) const BATCH_BYTES: usize = 128 << 10;
 /// An inode counts as this many bytes in the progress.
-const INODE_BYTES: u64 = BLOCK_SIZE as u64;
+pub(super) const INODE_BYTES: u64 = BLOCK_SIZE as u64;
 
 /// Takes the bytes of a stream.
 pub type Sink = mpsc::Sender<Vec<u8>>;
@@ -43,8 +43,24 @@ struct Sender<'a> {
     progress: Progress<'a>,
 }
 
-fn depth(path: &Path) -> usize {
-    path.names().count()
+/// The order of two paths.
+fn by_path(side: &Side<'_>, a: Option<&Name>, b: Option<&Name>) -> Ordering {
+    match (a, b) {
+        (Some(a), Some(b)) if a.dir == b.dir => a.name.cmp(&b.name),
+        _ => a.map(|name| side.path(name)).cmp(&b.map(|name| side.path(name))),
+    }
+}
+
+pub(super) async fn new_inode(view: &FileSystem, inode: &Inode) -> Result<NewInode> {
+    let kind = inode.kind();
+    let target = if kind == FileKind::Symlink { view.read_link(inode.ino).await? } else { Bytes::new() };
+    Ok(NewInode { kind, rdev: inode.rdev, target })
+}
+
+pub(super) async fn facts_of(view: &FileSystem, inode: &Inode) -> Result<Facts> {
+    let xattrs = xattr::all(Source::disk(view.disk()), inode).await?;
+    let Inode { size, uid, gid, atime, mtime, .. } = *inode;
+    Ok(Facts { size, mode: inode.mode & 0o7777, uid, gid, atime, mtime, flags: Flags::of(inode), xattrs })
 }
 
 impl Sender<'_> {
@@ -71,9 +87,7 @@ impl Sender<'_> {
     }
 
     async fn make(&mut self, path: &Path, inode: &Inode) -> Result<()> {
-        let kind = inode.kind();
-        let target = if kind == FileKind::Symlink { self.view.read_link(inode.ino).await? } else { Bytes::new() };
-        self.add(Record::Make(path.clone(), NewInode { kind, rdev: inode.rdev, target })).await
+        self.add(Record::Make(path.clone(), new_inode(self.view, inode).await?)).await
     }
 
     /// Sends the bytes of an inode, and then its attributes.
@@ -92,27 +106,30 @@ impl Sender<'_> {
                 self.advance(len);
             }
         }
-        let xattrs = xattr::all(Source::disk(self.view.disk()), inode).await?;
-        let Inode { size, uid, gid, atime, mtime, .. } = *inode;
-        let facts = Facts { size, mode: inode.mode & 0o7777, uid, gid, atime, mtime, flags: Flags::of(inode), xattrs };
+        let facts = facts_of(self.view, inode).await?;
         self.advance(INODE_BYTES);
         self.add(Record::Facts(path.clone(), facts)).await
     }
 
     async fn send_tree(&mut self, side: &Side<'_>) -> Result<()> {
         let mut first_names = BTreeMap::new();
-        // Each directory has the cookie of its next entries. Without one, only its attributes are missing.
-        let mut pending = vec![(side.top, Path::default(), Some(0))];
-        while let Some((dir, above, cookie)) = pending.pop() {
+        // Each directory has its name, the length of the path above, and the cookie of its next entries. Without one, only its
+        // attributes are missing.
+        let (mut pending, mut above) = (vec![(side.top, Bytes::new(), 0, Some(0))], Path::default());
+        while let Some((dir, name, length, cookie)) = pending.pop() {
+            above = Path(above.0.slice(..length)).join(&name);
             let Some(cookie) = cookie else {
                 self.fill(&above, &self.view.inode(dir).await?, &[]).await?;
                 continue;
             };
             let (entries, next) = side.list(dir, cookie).await?;
-            pending.push((dir, above.clone(), next));
+            pending.push((dir, name, length, next));
             self.view.disk().preload(&Vec::from_iter(entries.iter().map(|entry| entry.ino.block()))).await;
             for entry in entries {
-                let (path, inode) = (above.join(&entry.name), self.view.inode(entry.ino).await?);
+                let (path, inode) = (
+                    above.join(&entry.name),
+                    present(self.view.inode(entry.ino).await)?.ok_or_else(|| FsError::lost(entry.ino.block()))?,
+                );
                 if let Some(first) = first_names.get(&inode.ino).cloned() {
                     self.add(Record::Link(path.clone(), first)).await?;
                     // The receiver lifts the flags of `chattr` for a link.
@@ -121,7 +138,7 @@ impl Sender<'_> {
                 }
                 self.make(&path, &inode).await?;
                 if inode.is_directory() {
-                    pending.push((inode.ino, path, Some(0)));
+                    pending.push((inode.ino, entry.name, above.0.len(), Some(0)));
                     continue;
                 }
                 self.fill(&path, &inode, &pieces(None, (&inode, &side.runs(&inode).await?), Vec::new())).await?;
@@ -131,40 +148,41 @@ impl Sender<'_> {
         Ok(())
     }
 
-    async fn send_departures(&mut self, changes: &[Change]) -> Result<()> {
-        let mut records = Vec::new();
+    async fn send_departures(&mut self, side: &Side<'_>, changes: &[Change]) -> Result<()> {
+        let mut records = Vec::<(_, &Name, u64, fn(Path, u64) -> Record)>::new();
         for change in changes {
             let (mut is_wanted, ino) = (change.only_in(1).next().is_some(), change.ino.0);
-            for path in change.only_in(0).map(|name| name.path.clone()) {
-                let record =
-                    if std::mem::take(&mut is_wanted) { Record::Take(path.clone(), ino) } else { Record::Remove(path.clone()) };
-                records.push((Reverse(depth(&path)), record));
+            for name in change.only_in(0) {
+                let record = if std::mem::take(&mut is_wanted) { Record::Take } else { |path, _| Record::Remove(path) };
+                records.push((Reverse(side.depth(name)), name, ino, record));
             }
-            let kept = change.names[0].first().filter(|_| is_wanted);
-            records.extend(kept.map(|name| (Reverse(depth(&name.path)), Record::Hold(name.path.clone(), ino))));
+            if let Some(name) = change.names[0].first().filter(|_| is_wanted) {
+                records.push((Reverse(side.depth(name)), name, ino, Record::Hold));
+            }
         }
-        records.sort_by_key(|(depth, _)| *depth);
+        records.sort_by_key(|(depth, ..)| *depth);
         for level in records.chunk_by(|a, b| a.0 == b.0) {
-            for (_, record) in level {
-                self.add(record.clone()).await?;
+            for (_, name, ino, record) in level {
+                self.add(record(side.path(name), *ino)).await?;
             }
             self.add(Record::Barrier).await?;
         }
         Ok(())
     }
 
-    async fn send_arrivals(&mut self, changes: &[Change]) -> Result<()> {
-        let mut arrivals =
-            Vec::from_iter(changes.iter().flat_map(|change| change.only_in(1).map(move |name| (&name.path, change))));
-        arrivals.sort_by_cached_key(|(path, _)| (depth(path), *path));
+    async fn send_arrivals(&mut self, side: &Side<'_>, changes: &[Change]) -> Result<()> {
+        let mut arrivals = Vec::from_iter(changes.iter().flat_map(|change| change.only_in(1).map(move |name| (name, change))));
+        arrivals.sort_by(|(a, _), (b, _)| side.depth(a).cmp(&side.depth(b)).then_with(|| by_path(side, Some(a), Some(b))));
         let mut first_names = BTreeMap::new();
         for some in arrivals.chunks(REQUEST_INODES) {
             self.view.disk().preload(&Vec::from_iter(some.iter().map(|(_, change)| change.ino.block()))).await;
-            for (path, change) in some {
-                match *first_names.entry(change.ino).or_insert(*path) {
-                    _ if !change.names[0].is_empty() => self.add(Record::Put((*path).clone(), change.ino.0)).await?,
-                    first if first == *path => self.make(path, &self.view.inode(change.ino).await?).await?,
-                    first => self.add(Record::Link((*path).clone(), first.clone())).await?,
+            for (name, change) in some {
+                let path = side.path(name);
+                match *first_names.entry(change.ino).or_insert(*name) {
+                    _ if change.is_lost => return Err(FsError::lost(change.ino.block())),
+                    _ if !change.is_new() => self.add(Record::Put(path, change.ino.0)).await?,
+                    first if first == *name => self.make(&path, &self.view.inode(change.ino).await?).await?,
+                    first => self.add(Record::Link(path, side.path(first))).await?,
                 }
             }
         }
@@ -176,15 +194,16 @@ impl Sender<'_> {
     }
 
     /// `top` is the top directory, if its attributes belong to the stream.
-    async fn send_contents(&mut self, changes: &[Change], top: Option<Ino>) -> Result<()> {
-        let root = Path::default();
-        let named = changes.iter().filter_map(|change| Some((&change.names[1].first()?.path, change.ino, &change.pieces[..])));
-        let mut inodes = Vec::from_iter(named.chain(top.map(|top| (&root, top, &[][..]))));
-        inodes.sort_by_cached_key(|(path, ..)| (Reverse(depth(path)), *path));
+    async fn send_contents(&mut self, side: &Side<'_>, changes: &[Change], top: Option<Ino>) -> Result<()> {
+        let named = changes.iter().filter_map(|change| Some((Some(change.names[1].first()?), change.ino, &change.pieces[..])));
+        let mut inodes = Vec::from_iter(named.chain(top.map(|top| (None, top, &[][..]))));
+        let depth = |name: &Option<&Name>| name.and_then(|name| side.depth(name));
+        inodes.sort_by(|(a, ..), (b, ..)| depth(b).cmp(&depth(a)).then_with(|| by_path(side, *a, *b)));
         for some in inodes.chunks(REQUEST_INODES) {
             self.view.disk().preload(&Vec::from_iter(some.iter().map(|(_, ino, _)| ino.block()))).await;
-            for (path, ino, pieces) in some {
-                self.fill(path, &self.view.inode(*ino).await?, pieces).await?;
+            for (name, ino, pieces) in some {
+                let path = name.map(|name| side.path(name)).unwrap_or_default();
+                self.fill(&path, &self.view.inode(*ino).await?, pieces).await?;
             }
         }
         Ok(())
@@ -192,6 +211,14 @@ impl Sender<'_> {
 }
 
 impl FileSystem {
+    /// The work of a whole stream, or 0 if nobody knows it.
+    pub(super) async fn size_of(&self, scope: &Scope) -> Result<u64> {
+        if !scope.dir.0.is_empty() {
+            return Ok(0);
+        }
+        Ok(self.disk().usage().await.map(|usage| (usage.blocks - usage.free) * INODE_BYTES)?)
+    }
+
     /// Writes the stream from one snapshot, or from nothing, to another. It omits the records that the receiver has already.
     ///
     /// # Errors
@@ -207,7 +234,8 @@ impl FileSystem {
         Box::pin(async move {
             let mut changes = None;
             if let Some(from) = from {
-                changes = Some(Box::pin(Pair::open(self, from, to, scope).await?.changes(progress)).await?);
+                let mut pair = Pair::open(self, from, to, scope).await?;
+                changes = Some((Box::pin(pair.changes(progress)).await?, pair.sides));
             }
             let (side, mut encoder) = (Side::open(self, to, scope).await?, Encoder::default());
             encoder.add(&Record::Begin(subject, skipped));
@@ -216,19 +244,16 @@ impl FileSystem {
                 data.sum::<u64>() + if change.names[1].is_empty() { 0 } else { INODE_BYTES }
             };
             let total = match &changes {
-                Some(changes) => changes.iter().map(size).sum(),
-                None if scope.dir.0.is_empty() => {
-                    self.disk().usage().await.map(|usage| (usage.blocks - usage.free) * INODE_BYTES)?
-                }
-                None => 0,
+                Some((changes, _)) => changes.iter().map(size).sum(),
+                None => self.size_of(scope).await?,
             };
             let mut sender = Sender { view: &side.view, sink, encoder, skipped, done: 0, total, progress };
             match changes {
                 None => Box::pin(sender.send_tree(&side)).await?,
-                Some(changes) => {
-                    sender.send_departures(&changes).await?;
-                    Box::pin(sender.send_arrivals(&changes)).await?;
-                    Box::pin(sender.send_contents(&changes, scope.only.is_none().then_some(side.top))).await?;
+                Some((changes, [old, new])) => {
+                    sender.send_departures(&old, &changes).await?;
+                    Box::pin(sender.send_arrivals(&new, &changes)).await?;
+                    Box::pin(sender.send_contents(&new, &changes, scope.only.is_none().then_some(side.top))).await?;
                 }
             }
             if sender.skipped > 0 {

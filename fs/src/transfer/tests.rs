@@ -15,6 +15,10 @@ pub(crate) fn path(text: &str) -> Path {
     Path(text.as_bytes().to_vec().into())
 }
 
+pub(crate) fn version(snapshot: &Snapshot) -> Version {
+    Version { name: snapshot.title.name.clone(), uuid: snapshot.title.uuid, taken: 0 }
+}
+
 /// A name in a tree.
 pub(crate) struct Found {
     pub(crate) path: Path,
@@ -81,7 +85,6 @@ impl Fixture {
         scope: &Scope,
         skipped: u64,
     ) -> crate::Result<Vec<u8>> {
-        let version = |snapshot: &Snapshot| Version { name: snapshot.title.name.clone(), uuid: snapshot.title.uuid, taken: 0 };
         let subject = Subject { from: sides.0.map(version), to: version(sides.1), dir: scope.dir.clone(), is_replica: false };
         let (sink, mut batches) = tokio::sync::mpsc::channel(1 << 20);
         self.fs.send(sides, scope, (subject, skipped), &sink, &mut |_, _, _| {}).await?;
@@ -211,6 +214,20 @@ async fn an_increment_carries_only_changed_blocks() {
         _ => None,
     });
     assert_eq!(Vec::from_iter(ranges), [("write", 5 * 4096, 4096), ("punch", 8 * 4096, 2 * 4096)]);
+}
+
+#[tokio::test]
+async fn a_read_makes_no_candidate() {
+    let f = fixture(&[1000]).await;
+    let (read, written) = (f.file(b"read").await, f.file(b"written").await);
+    f.write_at(read, 0, b"text").await.unwrap();
+    let (first, before) = (f.snap(), f.fs.attributes(read).await.unwrap().atime);
+    f.fs.read(read, 0, 4).await.unwrap();
+    f.write_at(written, 0, b"text").await.unwrap();
+    assert!(f.fs.attributes(read).await.unwrap().atime > before);
+    let (second, scope) = (f.snap(), Scope::default());
+    let pair = super::changes::Pair::open(&f.fs, &first, &second, &scope).await.unwrap();
+    assert_eq!(pair.candidates(&mut |_, _, _| {}).await.unwrap(), [written].into());
 }
 
 #[tokio::test]

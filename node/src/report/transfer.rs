@@ -1,8 +1,8 @@
 //! The reports about comparisons of snapshots, and about copies at other sites.
 
 use cluster::ids::hex;
-use fs::transfer::Scope;
 use fs::transfer::record::Version;
+use fs::transfer::{Exclusions, Scope};
 use serde::{Deserialize, Serialize};
 
 /// The result of an order about streams.
@@ -19,6 +19,8 @@ pub enum TransferReport {
     Restored(RestoreReport),
     /// The replications of all file systems.
     Replicas(Vec<ReplicaStatus>),
+    /// The result of `pulsar replicate verify`.
+    Verified(Flaws),
     /// The file systems that are replicas, or have been.
     Roles(Vec<super::replicas::RoleStatus>),
     /// A file system as the target of another site.
@@ -125,6 +127,12 @@ pub struct TargetReport {
     /// Whether a stream in place was dropped, and has left it between two snapshots.
     #[serde(default)]
     pub is_torn: bool,
+    /// The snapshot with which a repair has compared it, if that is not the current one. The next stream must start there.
+    #[serde(default)]
+    pub compared: Option<SnapshotId>,
+    /// What it leaves out.
+    #[serde(default)]
+    pub exclude: Exclusions,
     /// Whether the directory can take a copy. Older versions do not tell.
     #[serde(default)]
     pub place: Option<super::replicas::PlaceReport>,
@@ -154,6 +162,13 @@ impl Flaws {
     /// Whether the copy equals its snapshot, as far as anybody knows.
     pub fn is_whole(&self) -> bool {
         [self.skipped, self.refused_owners, self.refused_attributes, self.differences] == [0; 4]
+    }
+}
+
+impl std::fmt::Display for FlawedFile {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        // Another machine has written both.
+        write!(f, "{}: {}", self.path.replace(char::is_control, "?"), self.reason.replace(char::is_control, "?"))
     }
 }
 

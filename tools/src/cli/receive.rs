@@ -4,23 +4,29 @@ use super::Place;
 use super::restore::{Site, warn_of};
 use crate::show::json;
 use clap::Args;
-use cluster::config::HAS_GAPS;
 use fs::ops::LOST_AND_FOUND;
 use fs::transfer::receive::{ReceiveError, Target, TargetState};
-use fs::transfer::record::{Decoder, Subject};
+use fs::transfer::record::{Beginning, Decoder, Record, Subject, VERSIONS};
+use fs::transfer::step::{Note, Purpose, Step, Wants};
 use nix::poll::{PollFd, PollFlags, poll};
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::names::show_name;
 use node::report::size::human;
 use node::report::status::SCHEMA_VERSION;
-use node::report::transfer::{DifferenceLine, PartialStream, SnapshotId, TargetReport};
+use node::report::transfer::{DifferenceLine, FlawedFile, Flaws, PartialStream, SnapshotId, TargetReport};
 use std::cell::Cell;
 use std::io::{self, BufReader, IsTerminal, Read};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The number of foreign changes that a refusal names.
 const CHANGES_SHOWN: usize = 3;
+/// The number of skipped and of differing files that a report names.
+const FILES_SHOWN: usize = 10;
+/// After a stream that has taken longer, the receiver looks for foreign changes again.
+const CHECK_AGAIN_AFTER: Duration = Duration::from_secs(5);
 /// How long a replication's stream may pause. sshd notices a dead source only after hours, and the receiver locks the target.
 const SILENCE_MAX_MS: u16 = 60_000;
 
@@ -40,12 +46,18 @@ impl<F: AsFd> Read for Impatient<'_, F> {
 pub(super) struct ReceiveArgs {
     /// The directory, on any file system. The first stream needs an empty or a new one
     pub(super) dir: PathBuf,
-    /// Only print what the directory has received
+    /// Only print what the directory has received. A stream that has arrived gets its last step first
     #[arg(long)]
     state: bool,
-    /// Undo the changes that others have made in a directory on Pulsar. A snapshot keeps them. Skip the files that the directory refuses
+    /// Undo the changes that others have made in a directory on Pulsar. A snapshot keeps them. Skip the files that the directory refuses. Replace a stream that has arrived in part
     #[arg(long, conflicts_with = "state")]
     pub(super) force: bool,
+    /// Change the files while the stream arrives. That needs no room to stage, but a break leaves the copy between two snapshots
+    #[arg(long, conflicts_with_all = ["state", "drop", "lacks"])]
+    in_place: bool,
+    /// Only print, as JSON, what the directory asks of the next stream of its replication
+    #[arg(long, conflicts_with_all = ["state", "drop", "force"])]
+    lacks: bool,
     /// Only drop the stream that has arrived in part
     #[arg(long, conflicts_with_all = ["state", "force"])]
     drop: bool,
@@ -56,40 +68,92 @@ pub(super) struct ReceiveArgs {
     pub(super) login: super::login::Login,
 }
 
+fn state_of(dir: &Path) -> Outcome<TargetState> {
+    TargetState::of(dir).context(|| dir.display().to_string())
+}
+
+fn flaws(state: &TargetState) -> Flaws {
+    let shown = |note: &Note| FlawedFile { path: show_name(note.path.as_bytes()), reason: show_name(note.reason.as_bytes()) };
+    let lacks = |is_skipped| state.tally.lacks.values().filter(move |lack| lack.is_skipped == is_skipped);
+    let notes = |is_skipped| lacks(is_skipped).filter_map(|lack| lack.note.as_ref());
+    let (verified, found) = &state.differences;
+    let differing = if *verified > 0 { Vec::from_iter(found) } else { notes(false).take(FILES_SHOWN).collect() };
+    Flaws {
+        skipped: lacks(true).count() as u64,
+        first_skipped: notes(true).take(FILES_SHOWN).map(shown).collect(),
+        refused_owners: state.tally.refused.owners,
+        refused_attributes: state.tally.refused.attributes,
+        differences: state.pending().max(*verified),
+        first_differences: differing.into_iter().map(shown).collect(),
+        moved_aside: state.tally.moved_aside,
+    }
+}
+
+/// Says how a copy falls short of its snapshot.
+pub(super) fn flaw_lines(flaws: &Flaws) -> Vec<String> {
+    let counts = [
+        (flaws.skipped.saturating_sub(flaws.first_skipped.len() as u64), "further files are skipped"),
+        (flaws.differences.saturating_sub(flaws.first_differences.len() as u64), "further files differ"),
+        (flaws.refused_owners, "files lack their owner, group or set-id bits; only root can set those"),
+        (flaws.refused_attributes, "files lack access lists, extended attributes or flags that the target refuses"),
+    ];
+    let files = flaws.first_skipped.iter().map(|file| format!("skipped {file}"));
+    let files = files.chain(flaws.first_differences.iter().map(ToString::to_string));
+    files.chain(counts.iter().filter(|(count, _)| *count > 0).map(|(count, text)| format!("{count} {text}"))).collect()
+}
+
 fn report(place: &Place, dir: &Path) -> Outcome<TargetReport> {
-    let TargetState { current, running, has_gaps, .. } = TargetState::of(dir).context(|| dir.display().to_string())?;
-    let partial = running.map(|(Subject { from, to, .. }, position)| PartialStream {
-        from: from.as_ref().map(SnapshotId::from),
-        to: (&to).into(),
-        position,
-        version: Some(1),
-        is_staged: false,
-        is_full: false,
+    let state = state_of(dir)?;
+    let partial = state.partial().map(|partial| PartialStream {
+        from: partial.subject.from.as_ref().map(SnapshotId::from),
+        to: (&partial.subject.to).into(),
+        position: partial.position,
+        version: Some(partial.version),
+        is_staged: !state.is_in_place(),
+        is_full: partial.is_full,
     });
-    let site = if dir.exists() { Site::of(place, dir)? } else { None };
-    let snapshots = site.map(|site| site.bases()).transpose()?.unwrap_or_default();
-    let current = current.as_ref().map(SnapshotId::from);
+    let (site, flaws) = (if dir.exists() { Site::of(place, dir)? } else { None }, flaws(&state));
     Ok(TargetReport {
         schema_version: SCHEMA_VERSION,
-        current,
+        current: state.current.as_ref().map(SnapshotId::from),
         partial,
-        snapshots,
-        has_gaps,
-        versions: vec![1],
-        ..TargetReport::default()
+        snapshots: site.map(|site| site.bases()).transpose()?.unwrap_or_default(),
+        has_gaps: state.has_gaps || flaws.skipped > 0,
+        versions: VERSIONS.into(),
+        flaws,
+        pending: state.pending(),
+        is_torn: state.is_torn,
+        compared: state.compared.as_ref().map(SnapshotId::from),
+        exclude: state.exclude,
+        place: None,
     })
 }
 
-fn print_state(dir: &Path, TargetReport { current, partial, .. }: &TargetReport) {
-    let name = |id: &SnapshotId| show_name(id.name.as_bytes());
-    match (partial, current) {
-        (Some(PartialStream { from, to, position, .. }), _) => {
-            let from = from.as_ref().map(|from| format!(" --from {}", name(from))).unwrap_or_default();
-            say!("{} has a part of {1}; continue with 'pulsar send FS@{1}{from} --resume {position}'", dir.display(), name(to));
+fn print_state(dir: &Path, state: &TargetState) {
+    let (dir, name) = (dir.display(), |text: &str| show_name(text.as_bytes()));
+    match (state.partial(), &state.current) {
+        (Some(partial), current) => {
+            let whole = current.as_ref().filter(|_| !state.is_in_place() && !state.is_torn);
+            let whole = whole.map(|current| format!(" beside the whole {}", name(&current.name))).unwrap_or_default();
+            say!("{dir} has a part of {}{whole}; continue with '{}'", name(&partial.subject.to.name), name(&partial.command()));
         }
-        (None, Some(current)) => say!("{} has {}", dir.display(), name(current)),
-        (None, None) => say!("{} has received nothing", dir.display()),
+        _ if state.is_torn => say!("{dir} lies between two snapshots; 'pulsar replicate verify --repair' mends it"),
+        (None, Some(current)) => say!("{dir} has {}", name(&current.name)),
+        (None, None) => say!("{dir} has received nothing"),
     }
+}
+
+fn explain(error: ReceiveError) -> Failure {
+    Failure::new(match error {
+        ReceiveError::NoRoom { needed, free } => format!(
+            "it needs at least {} to stage the stream, and has {}: No space left on device. The copy is unchanged. \
+             Free some space, or use --in-place, which changes the copy while the stream arrives",
+            human(needed),
+            human(free)
+        ),
+        ReceiveError::File(..) => format!("{error}; --force skips such files, and deletes what it cannot move in the copy"),
+        _ => error.to_string(),
+    })
 }
 
 /// Drops the collector's changes. After a crash it moves files to `lost+found`, and that must not stop a replication.
@@ -104,7 +168,8 @@ fn foreign(mut changes: Vec<DifferenceLine>) -> Vec<DifferenceLine> {
 /// Refuses the first stream of a replication into its own file system. Each run would copy the copy again.
 fn refuse_own_source(site: &Site, target: &Target<'_>, subject: &Subject) -> Outcome<()> {
     let (is_first, sent) = (subject.is_replica && subject.from.is_none(), SnapshotId::from(&subject.to));
-    if is_first && !target.continues(subject) && site.bases()?.iter().any(|own| own.uuid == sent.uuid) {
+    let has_come = target.continues(subject) || target.state.current.as_ref().is_some_and(|own| own.uuid == subject.to.uuid);
+    if is_first && !has_come && site.bases()?.iter().any(|own| own.uuid == sent.uuid) {
         bail!("it lies in the file system that the replication copies; choose a directory outside");
     }
     Ok(())
@@ -113,13 +178,13 @@ fn refuse_own_source(site: &Site, target: &Target<'_>, subject: &Subject) -> Out
 /// Makes sure that a directory on Pulsar equals the snapshot from which a stream starts.
 fn prepare(site: &Site, target: &mut Target<'_>, subject: &Subject, force: bool) -> Outcome<()> {
     refuse_own_source(site, target, subject)?;
-    let is_partial = target.state.running.is_some();
-    let Some(from) = subject.from.as_ref().filter(|_| !target.continues(subject) && (force || !is_partial)) else {
+    let is_in_place = target.state.is_in_place();
+    let Some(from) = subject.from.as_ref().filter(|_| !is_in_place || force && !target.continues(subject)) else {
         return Ok(());
     };
-    let (wanted, is_current) = (SnapshotId::from(from), target.state.current.as_ref().is_some_and(|own| own.uuid == from.uuid));
+    let (wanted, is_base) = (SnapshotId::from(from), target.state.base().is_some_and(|own| own.uuid == from.uuid));
     let Some(SnapshotId { name, .. }) = site.bases()?.into_iter().find(|base| base.uuid == wanted.uuid) else {
-        if is_current && !force {
+        if is_base && !force && target.state.compared.is_none() {
             let name = show_name(from.name.as_bytes());
             bail!("its snapshot {name} is deleted or has reverted, so it cannot check for changes; --force skips the check");
         }
@@ -135,63 +200,145 @@ fn prepare(site: &Site, target: &mut Target<'_>, subject: &Subject, force: bool)
         );
     }
     if !changes.is_empty() {
-        let saved = site.restore(target, &name)?;
+        let saved = site.restore(&name, true)?;
         eprintln!("the snapshot {saved} keeps the {} changes that were undone", changes.len());
     }
-    if force || !is_current {
-        target.finish(from, &subject.dir).map_err(|error| Failure::new(error.to_string()))?;
+    if !changes.is_empty() || !is_base || is_in_place || target.state.is_torn {
+        target.finish(from, &subject.dir).map_err(explain)?;
     }
     Ok(())
 }
 
+/// Locks a directory for some work.
+fn with_target<T>(place: &Place, dir: &Path, work: impl FnOnce(Option<&Site>, &mut Target<'_>) -> Outcome<T>) -> Outcome<T> {
+    let site = Site::of(place, dir)?;
+    let sync = |root: &OwnedFd| site.as_ref().map_or_else(|| Ok(rustix::fs::syncfs(root)?), |site| site.sync(root));
+    let mut target = Target::open(dir, &sync).map_err(explain)?;
+    if site.is_some() {
+        target.expect_snapshots();
+    }
+    work(site.as_ref(), &mut target)
+}
+
+/// Runs the last step of a stream that has arrived, and returns the name of its snapshot.
+fn complete(site: Option<&Site>, target: &mut Target<'_>) -> Outcome<Option<String>> {
+    let Some((subject, omissions)) = target.last_step().map_err(explain)? else { return Ok(None) };
+    let name = site.map_or_else(|| Ok(show_name(subject.to.name.as_bytes())), |site| site.keep(&subject))?;
+    let before = target.state.tally.moved_aside;
+    target.finish(&subject.to, &subject.dir).map_err(explain)?;
+    warn_of(omissions);
+    if let count @ 1.. = target.state.tally.moved_aside.saturating_sub(before) {
+        eprintln!("warning: {count} files of the copy differed from the source's, and have moved to .pulsar-receive/aside");
+    }
+    Ok(Some(name))
+}
+
+/// Reads the rest of a stream that the target has already.
+fn drain(stream: &mut Decoder<impl Read>, version: u32) -> Result<(), ReceiveError> {
+    while !if version == 1 { stream.record()? == Record::End } else { stream.step()? == Step::End } {}
+    Ok(())
+}
+
+/// Takes a stream to its end, and returns the name of its snapshot.
+fn take(site: Option<&Site>, target: &mut Target<'_>, stream: &mut Decoder<impl Read>, beginning: &Beginning) -> Outcome<String> {
+    let (subject, force) = (&beginning.header.subject, target.may_skip);
+    let (name, compares) = (show_name(subject.to.name.as_bytes()), matches!(beginning.header.purpose, Purpose::Compare(_)));
+    let completed = match complete(site, target) {
+        Err(_) if force && !target.continues(subject) => None,
+        completed => completed?,
+    };
+    let has_it = target.state.partial().is_none() && target.state.current.as_ref().is_some_and(|own| own.uuid == subject.to.uuid);
+    if has_it && !compares && (completed.is_some() || beginning.skipped > 0) {
+        return drain(stream, beginning.version).map(|()| completed.unwrap_or(name)).map_err(explain);
+    }
+    site.iter().try_for_each(|site| prepare(site, target, subject, force))?;
+    let checked = Instant::now();
+    warn_of(target.take(stream, beginning).map_err(|error| match target.state.partial() {
+        Some(partial) if error.is_of_stream() && !compares => {
+            Failure::new(format!("{error}; send it again with --resume {}", partial.position))
+        }
+        Some(partial) if partial.is_full => Failure::new(format!("{error}; free some space there, or let --force begin anew")),
+        _ => explain(error),
+    })?);
+    if compares {
+        return Ok(name);
+    }
+    // After a fail-over, programs may have begun to write meanwhile.
+    if checked.elapsed() > CHECK_AGAIN_AFTER && !force {
+        site.iter().try_for_each(|site| prepare(site, target, subject, false))?;
+    }
+    target.commit().map_err(explain)?;
+    Ok(complete(site, target)?.unwrap_or(name))
+}
+
 /// Returns the name of the snapshot, and the size of the stream.
-fn receive(place: &Place, args @ ReceiveArgs { dir, force, .. }: &ReceiveArgs) -> Outcome<(String, u64)> {
-    let plain = |error: &dyn std::fmt::Display| Failure::new(error.to_string());
+fn receive(place: &Place, args @ ReceiveArgs { dir, force, in_place, .. }: &ReceiveArgs) -> Outcome<(String, u64)> {
     let patience = Cell::new(None);
     let input = BufReader::with_capacity(256 << 10, Impatient(std::io::stdin(), &patience));
-    let (mut stream, subject, skipped) = Decoder::open(input).map_err(|error| plain(&error))?;
+    let (mut stream, mut beginning) = Decoder::begin(input).map_err(|error| explain(error.into()))?;
+    let (subject, purpose) = (beginning.header.subject.clone(), &mut beginning.header.purpose);
     patience.set(subject.is_replica.then_some(SILENCE_MAX_MS));
-    if subject.from.is_none() && !dir.exists() {
+    // The replication of an older source has no other way to ask for that.
+    if *purpose == Purpose::Stage && (*in_place || *force && subject.is_replica && beginning.version == 1) {
+        *purpose = Purpose::InPlace;
+    }
+    if subject.from.is_none() && !dir.exists() && !matches!(purpose, Purpose::Compare(how) if !how.mends) {
         std::fs::create_dir(dir).context(|| "cannot create it".into())?;
     }
     super::role::admit(place, args, Some(&subject))?;
-    let site = Site::of(place, dir)?;
-    let sync = |root: &OwnedFd| site.as_ref().map_or_else(|| Ok(rustix::fs::syncfs(root)?), |site| site.sync(root));
-    let mut target = Target::open(dir, &sync).map_err(|error| plain(&error))?;
-    target.may_skip = *force;
-    site.iter().try_for_each(|site| prepare(site, &mut target, &subject, *force))?;
-    let omissions = target.receive(&mut stream, &subject, skipped).map_err(|error| match &target.state.running {
-        Some((_, position)) if error.is_of_stream() => Failure::new(format!("{error}; send it again with --resume {position}")),
-        _ if matches!(error, ReceiveError::File(..)) => {
-            Failure::new(format!("{error}; --force skips such files, and deletes what it cannot move in the copy"))
-        }
-        _ => plain(&error),
-    })?;
-    let name = site.as_ref().map_or_else(|| Ok(show_name(subject.to.name.as_bytes())), |site| site.keep(&subject))?;
-    target.finish(&subject.to, &subject.dir).map_err(|error| plain(&error))?;
-    warn_of(omissions);
-    Ok((name, stream.bytes))
+    with_target(place, dir, |site, target| {
+        target.may_skip = *force;
+        take(site, target, &mut stream, &beginning).map(|name| (name, stream.bytes))
+    })
+}
+
+/// Finishes a stream that has arrived, or drops a partial one. A directory on Pulsar then returns to its last snapshot.
+fn drop_partial(site: Option<&Site>, target: &mut Target<'_>) -> Outcome<()> {
+    if let Err(why) = complete(site, target) {
+        eprintln!("warning: the last step of the stream fails, so it is dropped: {why}");
+    }
+    if target.state.partial().is_some() {
+        target.drop_run().map_err(explain)?;
+    }
+    let (Some(site), Some(current), true) = (site, target.state.current.clone(), target.state.is_torn) else { return Ok(()) };
+    let (wanted, source) = (SnapshotId::from(&current), target.state.source.clone());
+    if let Some(base) = site.bases()?.iter().find(|base| base.uuid == wanted.uuid) {
+        // Only the stream has written in a replica. A snapshot of that would keep a full target full.
+        site.restore(&base.name, !super::role::is_replica(&site.client, &site.fs)?)?;
+        target.finish(&current, &source).map_err(explain)?;
+    }
+    Ok(())
+}
+
+/// Keeps a source from continuing its stream in a directory that a restore is about to change.
+pub(super) fn forget_partial(place: &Place, dir: &Path) -> Outcome<()> {
+    if !TargetState::of(dir).is_ok_and(|state| state.partial().is_some() || state.is_torn) {
+        return Ok(());
+    }
+    with_target(place, dir, |_, target| target.forget_stream().map_err(explain))
+        .context(|| format!("cannot restore in {}", dir.display()))
 }
 
 /// Brings a directory to its last whole state, without a link: it finishes a stream that has arrived, or drops a partial one.
-/// The report has `partial` or `is_torn` if no such state is left.
+/// The report has `partial` or `is_torn` if no such state is left. A part of the first stream stays, because nothing else is there.
 pub(super) fn settle(place: &Place, dir: &Path) -> Outcome<TargetReport> {
-    let before = report(place, dir)?;
-    if let (Some(site), Some(current), Some(_)) = (Site::of(place, dir)?, &before.current, &before.partial)
-        && let Some(base) = before.snapshots.iter().find(|base| base.uuid == current.uuid)
-    {
-        let sync = |root: &OwnedFd| site.sync(root);
-        site.restore(&mut Target::open(dir, &sync).map_err(|error| Failure::new(error.to_string()))?, &base.name)?;
+    let state = state_of(dir)?;
+    if state.current.is_some() && (state.partial().is_some() || state.is_torn) {
+        with_target(place, dir, drop_partial)?;
+    } else if state.has_arrived() {
+        with_target(place, dir, complete)?;
     }
     report(place, dir)
 }
 
 pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
-    let dir = &args.dir;
-    if args.drop {
-        super::role::admit(place, args, None)?;
-        settle(place, dir)?;
-    } else if !args.state {
+    let (dir, before) = (&args.dir, TargetState::of(&args.dir).unwrap_or_default());
+    let (admit, takes_stream) = (|| super::role::admit(place, args, None), !args.state && !args.drop);
+    if args.lacks {
+        let TargetState { numbered_by: source, tally, .. } = state_of(dir)?;
+        say!("{}", serde_json::to_string(&Wants { source, lacks: tally.lacks }).context(|| "cannot print the list".into())?);
+        return Ok(0);
+    } else if takes_stream {
         if std::io::stdin().is_terminal() {
             return Err(Failure::new("the input must be a stream of 'pulsar send'; --state needs none").code(EXIT_USAGE));
         }
@@ -199,17 +346,28 @@ pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
         if !args.json {
             say!("{} has {name}, after a stream of {}", dir.display(), human(bytes));
         }
+    } else if args.drop && (before.partial().is_some() || before.is_torn) {
+        let dropped = admit().and_then(|()| with_target(place, dir, drop_partial));
+        dropped.context(|| format!("cannot drop the stream in {}", dir.display()))?;
+    } else if before.has_arrived()
+        && let Err(why) = admit().and_then(|()| with_target(place, dir, complete))
+    {
+        eprintln!("warning: the last step of the stream has not ended: {why}");
     }
     if args.json {
         return json(&TargetReport { place: Some(super::role::describe(place, args)?), ..report(place, dir)? }).map(|()| 0);
     }
-    if args.state || args.drop {
-        print_state(dir, &report(place, dir)?);
+    let state = state_of(dir)?;
+    if !takes_stream {
+        print_state(dir, &state);
     }
-    if TargetState::of(dir).is_ok_and(|state| state.has_gaps) {
-        eprintln!("warning: {HAS_GAPS}");
+    let has_gaps = |state: &TargetState| state.has_gaps || flaws(state).skipped > 0;
+    if has_gaps(&state) {
+        eprintln!("warning: the copy lacks files that the target has refused; each run of a replication tries them again");
     }
-    Ok(0)
+    flaw_lines(&flaws(&state)).iter().for_each(|line| eprintln!("warning: {line}"));
+    // A script must learn of the first gap, unless it has allowed gaps.
+    Ok((takes_stream && !args.force && !has_gaps(&before) && (has_gaps(&state) || state.pending() > before.pending())).into())
 }
 
 #[cfg(test)]

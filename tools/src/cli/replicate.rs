@@ -46,6 +46,16 @@ pub(super) enum ReplicateCommand {
         #[arg(long, requires = "target")]
         force: bool,
     },
+    /// Compare the copies of a file system with their snapshots, by names, attributes and checksums. Exits with 1 if one differs
+    Verify {
+        /// Name of the file system
+        fs: String,
+        /// The target [default: all]
+        target: Option<Address>,
+        /// Send what differs. Files that the source never had move to .pulsar-receive/aside
+        #[arg(long)]
+        repair: bool,
+    },
     /// Make a replica writable at its last whole state, and refuse its source from now on
     Promote {
         /// Name of the file system
@@ -198,14 +208,14 @@ fn status(client: &Client, fs: Option<&str>, as_json: bool) -> Outcome<u8> {
 }
 
 /// A target that fails does not keep the others from their runs.
-fn run_all(client: &Client, fs: Option<&str>) -> Outcome<u8> {
+fn for_each(client: &Client, fs: Option<&str>, work: impl Fn(String, String) -> Outcome<u8>) -> Outcome<u8> {
     let (own, mut code) = (replicas(client, fs)?, 0);
     if own.is_empty() {
         bail!("{} has no replication; 'pulsar replicate status' lists them", fs.unwrap_or("the cluster"));
     }
     for ReplicaStatus { fs, target, .. } in own {
-        match ask_text(client, Order::Run { fs, target, force: false }) {
-            Ok(text) => say!("{text}"),
+        match work(fs, target) {
+            Ok(own) => code = code.max(own),
             Err(failure) => {
                 eprintln!("pulsar: {failure}");
                 code = failure.code;
@@ -215,6 +225,25 @@ fn run_all(client: &Client, fs: Option<&str>) -> Outcome<u8> {
     Ok(code)
 }
 
+fn tell(client: &Client, order: Order) -> Outcome<u8> {
+    say!("{}", ask_text(client, order)?);
+    Ok(0)
+}
+
+fn verify(client: &Client, fs: String, target: String) -> Outcome<u8> {
+    let name = format!("{fs} -> {target}");
+    let answer = ask(client, Order::Verify { fs, target })?;
+    let flaws = expect_answer!(answer, Answer::Transfer(TransferReport::Verified(flaws)) => flaws);
+    match flaws.differences {
+        0 if flaws.is_whole() => say!("{name}: the copy equals its snapshot"),
+        0 => say!("{name}: the copy lacks only what its target refuses"),
+        1 => say!("{name}: 1 file differs; --repair sends it"),
+        count => say!("{name}: {count} files differ; --repair sends them"),
+    }
+    super::receive::flaw_lines(&flaws).iter().for_each(|line| say!("  {line}"));
+    Ok((!flaws.is_whole()).into())
+}
+
 pub(super) fn run(place: &Place, command: ReplicateCommand) -> Outcome<u8> {
     let client = place.client()?;
     let order = match command {
@@ -222,7 +251,14 @@ pub(super) fn run(place: &Place, command: ReplicateCommand) -> Outcome<u8> {
         ReplicateCommand::Run { fs: Some(fs), target: Some(target), force } => {
             Order::Run { fs, target: target.to_string(), force }
         }
-        ReplicateCommand::Run { fs, .. } => return run_all(&client, fs.as_deref()),
+        ReplicateCommand::Run { fs, .. } => {
+            return for_each(&client, fs.as_deref(), |fs, target| tell(&client, Order::Run { fs, target, force: false }));
+        }
+        ReplicateCommand::Verify { fs, target, repair } => {
+            let work =
+                |fs, target| if repair { tell(&client, Order::Repair { fs, target }) } else { verify(&client, fs, target) };
+            return target.map_or_else(|| for_each(&client, Some(&fs), work), |target| work(fs.clone(), target.to_string()));
+        }
         ReplicateCommand::Add { orders, adopt } => orders.order(if adopt { Start::Adopt } else { Start::Plain })?,
         ReplicateCommand::Reverse(orders) => orders.order(Start::Reverse)?,
         ReplicateCommand::Promote { fs } => {
@@ -232,6 +268,5 @@ pub(super) fn run(place: &Place, command: ReplicateCommand) -> Outcome<u8> {
         ReplicateCommand::Demote { fs } => Order::Demote { fs },
         ReplicateCommand::Remove { fs, target } => Order::Remove { fs, target: target.to_string() },
     };
-    say!("{}", ask_text(&client, order)?);
-    Ok(0)
+    tell(&client, order)
 }

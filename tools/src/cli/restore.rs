@@ -13,7 +13,7 @@ use daemon::control::client::Client;
 use daemon::mounts::table::{mounted, mounted_at};
 use daemon::transfer::{Order, RestoreOrder};
 use fs::transfer::Scope;
-use fs::transfer::receive::{Omissions, Target};
+use fs::transfer::receive::Omissions;
 use fs::transfer::record::Subject;
 use linux::Device;
 use linux::mounts::Mounted;
@@ -140,9 +140,9 @@ impl Site {
         expect_answer!(answer, Answer::Transfer(TransferReport::Restored(report)) => Ok(report))
     }
 
-    /// Returns all files to a snapshot. Returns the name of the snapshot that keeps the present.
-    pub(super) fn restore(&self, _target: &mut Target<'_>, snapshot: &str) -> Outcome<String> {
-        let report = self.order_restore(snapshot, true, false)?;
+    /// Returns all files to a snapshot. Returns the name of the snapshot that keeps the present, if it `saves` that.
+    pub(super) fn restore(&self, snapshot: &str, saves: bool) -> Outcome<String> {
+        let report = self.order_restore(snapshot, saves, false)?;
         match report.failures.first() {
             Some(FlawedFile { path, reason }) => bail!("{} files cannot return to {snapshot}; {path}: {reason}", report.failed),
             None => Ok(report.saved.unwrap_or_default()),
@@ -255,6 +255,7 @@ pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
         super::role::promote_as_it_is(&site.client, &site.fs)?.into_iter().for_each(|text| eprintln!("{text}"));
         dir.iter().try_for_each(|dir| super::role::until_unlocked(dir))?;
     }
+    dir.iter().filter(|_| site.scope.only.is_none()).try_for_each(|dir| super::receive::forget_partial(place, dir))?;
     let report = site.order_restore(&snapshot, !no_save, false)?;
     if as_json {
         let RestoreReport { saved, failed, failures, above_limits, .. } = &report;

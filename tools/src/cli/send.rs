@@ -6,8 +6,8 @@ use clap::Args;
 use daemon::control::Request;
 use daemon::control::client::Client;
 use daemon::transfer::Order;
-use fs::transfer::Scope;
 use fs::transfer::record::Path;
+use fs::transfer::{Exclusions, Scope};
 use node::failure::{Cause, Context, EXIT_USAGE, Failure, Outcome};
 use node::report::answer::Answer;
 use std::io::IsTerminal;
@@ -35,6 +35,12 @@ pub(super) struct SendArgs {
     /// Continue a stream at the position that 'pulsar receive --state' prints
     #[arg(long, value_name = "POSITION", default_value_t = 0, hide_default_value = true)]
     resume: u64,
+    /// Leave out a path like /scratch, or each name like '*.tmp'. It can be repeated, and needs version 2
+    #[arg(long, value_name = "PATTERN")]
+    exclude: Vec<String>,
+    /// The version of the stream. Each receiver reads 1. With 2, it also notices changed files [default: 1, or 2 with --exclude]
+    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u32).range(1..=2))]
+    format: Option<u32>,
 }
 
 fn source(text: &str) -> Result<(String, String), &'static str> {
@@ -92,10 +98,16 @@ pub(super) fn run(place: &Place, args: SendArgs) -> Outcome<u8> {
         let text = "a stream is not for a terminal; pipe it into 'pulsar receive DIR', or redirect it to a file";
         return Err(Failure::new(text).code(EXIT_USAGE));
     }
-    let SendArgs { source: (fs, to), from, dir, resume: position } = args;
+    let SendArgs { source: (fs, to), from, dir, resume: position, exclude, format } = args;
     let from = from.map(|from| snapshot_names::within(&fs, &from)).transpose()?;
     let scope = dir.map(|dir| inner_path(&dir)).transpose()?.map(|dir| Scope { dir, only: None });
-    with_stream(&place.client()?, Order::Send { fs, from, to, scope, position }, |stream| {
+    let usage = |text: String| Failure::new(text).code(EXIT_USAGE);
+    let order = match (format, exclude.is_empty()) {
+        (None | Some(1), true) => Order::Send { fs, from, to, scope, position },
+        (Some(1), false) => return Err(usage("--exclude needs --format 2".into())),
+        _ => Order::SendSteps { fs, sides: (from, to), scope, exclude: Exclusions::new(&exclude).map_err(usage)?, position },
+    };
+    with_stream(&place.client()?, order, |stream| {
         // The standard output of Rust would split the stream at its newlines.
         let output = std::io::stdout().as_fd().try_clone_to_owned().map(std::fs::File::from);
         let mut input = std::io::BufReader::with_capacity(256 << 10, stream);

@@ -1,6 +1,9 @@
+mod staging;
+
 use super::*;
 use crate::ops::{Flags, xattr};
 use crate::testing::fixture::{Fixture, fixture};
+use crate::testing::receiver::Scratch;
 use crate::transfer::Scope;
 use crate::transfer::record::{Encoder, Facts, NewInode};
 use crate::transfer::tests::{Rights, path, records, walk};
@@ -16,22 +19,50 @@ use std::path::PathBuf;
 
 const NO_SYNC: Sync<'_> = &|_| Ok(());
 
-/// A temporary directory that goes away also with immutable files. It has the target, `copy`.
-struct Room(tempfile::TempDir);
+thread_local! {
+    /// The number of calls that the receiver of this test survives.
+    static CALLS_LEFT: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
+}
+
+struct Death;
+
+/// The receiver calls this before each change of its target.
+pub(super) fn risk_death() {
+    if CALLS_LEFT.replace(CALLS_LEFT.get().and_then(|left| left.checked_sub(1))) == Some(0) {
+        std::panic::resume_unwind(Box::new(Death));
+    }
+}
+
+fn complete(target: &mut Target<'_>) -> Result<()> {
+    target.last_step()?.map_or(Ok(()), |(subject, _)| target.finish(&subject.to, &subject.dir))
+}
+
+fn receive(target: &mut Target<'_>, stream: &[u8]) -> Result<()> {
+    let (mut stream, beginning) = Decoder::begin(stream)?;
+    target.take(&mut stream, &beginning)?;
+    target.commit().and_then(|()| complete(target))
+}
+
+/// A temporary directory with the target, `copy`.
+struct Room(Scratch, std::cell::OnceCell<Rights>);
 
 impl Room {
     fn new() -> Room {
-        let room = Room(tempfile::tempdir().unwrap());
+        let room = Room(Scratch::new(), Default::default());
         std::fs::create_dir(room.copy()).unwrap();
         room
     }
 
     fn copy(&self) -> PathBuf {
-        self.0.path().join("copy")
+        self.0.0.join("copy")
     }
 
     fn rights(&self) -> Rights {
-        let (probe, device) = (self.0.path().join("probe"), self.0.path().join("device"));
+        *self.1.get_or_init(|| self.probe())
+    }
+
+    fn probe(&self) -> Rights {
+        let (probe, device) = (self.0.0.join("probe"), self.0.0.join("device"));
         let file = File::create(&probe).unwrap();
         let flags = rustix::fs::ioctl_getflags(&file).unwrap_or(IFlags::empty());
         Rights {
@@ -42,19 +73,17 @@ impl Room {
     }
 
     fn receive(&self, stream: &[u8]) -> Result<()> {
-        let ((mut stream, subject, skipped), mut target) = (Decoder::open(stream)?, Target::open(&self.copy(), NO_SYNC)?);
-        target.receive(&mut stream, &subject, skipped)?;
-        target.finish(&subject.to, &subject.dir)
+        receive(&mut Target::open(&self.copy(), NO_SYNC)?, stream)
+    }
+
+    fn receive_in_place(&self, stream: &[u8]) -> Result<()> {
+        let ((mut stream, mut beginning), mut target) = (Decoder::begin(stream)?, Target::open(&self.copy(), NO_SYNC)?);
+        beginning.header.purpose = Purpose::InPlace;
+        target.take(&mut stream, &beginning).and_then(|_| complete(&mut target))
     }
 
     fn restore(&self, stream: &[u8]) {
         Target::open(&self.copy(), NO_SYNC).unwrap().restore(&mut Decoder::open(stream).unwrap().0).unwrap();
-    }
-}
-
-impl Drop for Room {
-    fn drop(&mut self) {
-        let _ = rustix::fs::open(self.0.path(), DIRECTORY, Mode::empty()).and_then(|dir| tree::remove_all(&dir, b"copy"));
     }
 }
 
@@ -140,7 +169,7 @@ async fn assert_equal(f: &Fixture, snapshot: &Snapshot, scope: &Scope, room: &Ro
     }
 }
 
-/// Cuts a stream twice. Each time the receiver also forgets some records, as after a crash.
+/// Cuts a stream in place twice. Each time the receiver also forgets some records, as after a crash.
 async fn receive_in_parts(
     f: &Fixture,
     sides: (Option<&Snapshot>, &Snapshot),
@@ -151,7 +180,7 @@ async fn receive_in_parts(
     let mut stream = f.try_stream(sides, scope, 0).await.unwrap();
     let all = records(&stream).unwrap();
     for _ in 0..2 {
-        let cut = room.receive(&stream[..random.below(stream.len() as u64) as usize]).unwrap_err();
+        let cut = room.receive_in_place(&stream[..random.below(stream.len() as u64) as usize]).unwrap_err();
         assert!(cut.is_of_stream(), "{cut}");
         let mut target = Target::open(&room.copy(), NO_SYNC)?;
         let Some((_, position)) = &mut target.state.running else { continue };
@@ -160,7 +189,7 @@ async fn receive_in_parts(
         stream = f.try_stream(sides, scope, random.below(2) * *position).await.unwrap();
         target.save()?;
     }
-    room.receive(&stream)
+    room.receive_in_place(&stream)
 }
 
 /// Odd seeds send a subtree, and half of all cut their streams. At the end, restores return to older snapshots.
@@ -246,7 +275,7 @@ async fn a_target_refuses_streams_that_misfit() {
     refuses(next[..next.len() - 1].to_vec(), "cut off");
     refuses(stream(Some(&a), &c).await, "FS@s2 --from s1 --resume 1");
     room.restore(&stream(Some(&b), &a).await);
-    assert_eq!(TargetState::of(&room.copy()).unwrap().running, None);
+    assert_eq!(TargetState::of(&room.copy()).unwrap().partial(), None);
     let _other = Target::open(&room.copy(), NO_SYNC).unwrap();
     refuses(next, "another stream");
 }
@@ -307,7 +336,7 @@ fn force_skips_a_refused_file_for_good() {
 #[test]
 fn no_record_reaches_outside_the_target() {
     let room = Room::new();
-    let (outside, rights) = (room.0.path().join("outside"), room.rights());
+    let (outside, rights) = (room.0.0.join("outside"), room.rights());
     std::fs::create_dir(&outside).unwrap();
     std::fs::write(outside.join("f"), "mine").unwrap();
     let before = of_directory(&outside, rights);

@@ -1,4 +1,4 @@
-//! The effect of each record on a directory.
+//! The effect of each record of version 1 on a directory, and the calls that version 2 shares.
 //!
 //! Invariants:
 //! - Each path is opened name by name from the target, without following a link or entering a mount. So no record reaches outside.
@@ -7,11 +7,11 @@
 //!
 //! A mode or a flag of `chattr` may forbid a step. The receiver then lifts it, and a later record sets it again.
 
-use super::{ReceiveError, Result, cannot};
+use super::{ReceiveError, Result, cannot, facts};
 use crate::transfer::OWN_DIRECTORY;
 use crate::transfer::record::{Facts, NewInode, Path, Record};
 use crate::{FileKind, Time};
-use rustix::fs::{self, AtFlags, FallocateFlags, FileType, Gid, IFlags, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags};
+use rustix::fs::{self, AtFlags, FallocateFlags, FileType, IFlags, Mode, OFlags, Timespec, Timestamps};
 use rustix::io::{self, Errno};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -20,16 +20,12 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 
 pub(super) const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
-const HANDLE: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+pub(super) const HANDLE: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 const BARRING: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
-/// The limit of Linux on the names of an inode's attributes.
-const NAMES_BYTES: usize = 64 << 10;
 /// The most zeros that the receiver writes for one hole, if the target knows no holes.
 const ZEROS_MAX: u64 = 1 << 40;
 /// This file in the staging directory tells all runs of a stream which inodes wait at the top of a directory quota.
 const PARKED: &str = "parked";
-/// A target with fewer free bytes counts as full.
-const ROOM_MIN: u64 = 1 << 20;
 /// The errors that concern only one file: its type, name, size or links, or its absence after such an error.
 const OF_ONE_FILE: [Errno; 8] =
     [Errno::PERM, Errno::FBIG, Errno::MLINK, Errno::NAMETOOLONG, Errno::INVAL, Errno::ILSEQ, Errno::OPNOTSUPP, Errno::NOENT];
@@ -46,7 +42,7 @@ pub struct Omissions {
 }
 
 /// The path by which calls without a descriptor reach an open inode. It does not follow a symbolic link that is open.
-fn reopened(inode: &impl AsFd) -> String {
+pub(super) fn reopened(inode: &impl AsFd) -> String {
     format!("/proc/self/fd/{}", inode.as_fd().as_raw_fd())
 }
 
@@ -54,15 +50,11 @@ fn kind_of(inode: &impl AsFd) -> io::Result<FileType> {
     Ok(FileType::from_raw_mode(fs::fstat(inode)?.st_mode))
 }
 
-fn has_room(inode: &OwnedFd) -> io::Result<bool> {
-    fs::fstatvfs(inode).map(|space| space.f_bavail.saturating_mul(space.f_frsize) >= ROOM_MIN)
-}
-
-fn done_if(repeated: Errno, result: io::Result<()>) -> io::Result<()> {
+pub(super) fn done_if(repeated: Errno, result: io::Result<()>) -> io::Result<()> {
     if result == Err(repeated) { Ok(()) } else { result }
 }
 
-fn change_flags(inode: &OwnedFd, change: impl Fn(IFlags) -> IFlags) -> io::Result<()> {
+pub(super) fn change_flags(inode: &OwnedFd, change: impl Fn(IFlags) -> IFlags) -> io::Result<()> {
     if !matches!(kind_of(inode)?, FileType::RegularFile | FileType::Directory) {
         return Ok(());
     }
@@ -86,7 +78,9 @@ fn unlock(inode: &OwnedFd) {
 }
 
 /// Runs a step on names. If the target forbids it, unlocks their directories and inodes, and runs it again.
-fn insist<T>(names: &[(&OwnedFd, &[u8])], step: impl Fn() -> io::Result<T>) -> io::Result<T> {
+pub(super) fn insist<T>(names: &[(&OwnedFd, &[u8])], step: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    #[cfg(test)]
+    super::tests::risk_death();
     match step() {
         Err(Errno::PERM | Errno::ACCESS) => {}
         result => return result,
@@ -98,7 +92,7 @@ fn insist<T>(names: &[(&OwnedFd, &[u8])], step: impl Fn() -> io::Result<T>) -> i
     step()
 }
 
-fn times(atime: Time, mtime: Time) -> Timestamps {
+pub(super) fn times(atime: Time, mtime: Time) -> Timestamps {
     // Larger values of the nanoseconds have special meanings.
     let [last_access, last_modification] =
         [atime, mtime].map(|time| Timespec { tv_sec: time.seconds, tv_nsec: time.nanos.min(999_999_999).into() });
@@ -106,7 +100,7 @@ fn times(atime: Time, mtime: Time) -> Timestamps {
 }
 
 /// Runs a step that the times of a directory must not show.
-fn keeping_times(dir: &OwnedFd, step: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+pub(super) fn keeping_times(dir: &OwnedFd, step: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     let stat = fs::fstat(dir)?;
     step()?;
     let modified = Time { seconds: stat.st_mtime, nanos: stat.st_mtime_nsec as u32 };
@@ -130,11 +124,11 @@ pub(super) fn remove_unseen(dir: &OwnedFd, name: &str) -> io::Result<()> {
 }
 
 /// The name of an inode that waits outside the staging directory.
-fn waiting_name(number: u64) -> String {
+pub(super) fn waiting_name(number: u64) -> String {
     format!("{OWN_DIRECTORY}.{number}")
 }
 
-fn errno_of(error: &std::io::Error) -> Errno {
+pub(super) fn errno_of(error: &std::io::Error) -> Errno {
     Errno::from_io_error(error).unwrap_or(Errno::IO)
 }
 
@@ -160,7 +154,7 @@ pub(super) fn names_in(dir: &OwnedFd) -> io::Result<Vec<Vec<u8>>> {
 }
 
 /// Opens a name, unless a mount covers it.
-fn open_within(dir: &OwnedFd, name: &[u8], flags: OFlags) -> io::Result<OwnedFd> {
+pub(super) fn open_within(dir: &OwnedFd, name: &[u8], flags: OFlags) -> io::Result<OwnedFd> {
     fs::openat2(dir, name, flags, Mode::empty(), fs::ResolveFlags::BENEATH | fs::ResolveFlags::NO_XDEV)
 }
 
@@ -186,6 +180,34 @@ pub(super) fn remove_all(top: &OwnedFd, name: &[u8]) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+pub(super) fn make_inode(dir: &OwnedFd, name: &[u8], NewInode { kind, rdev, target }: &NewInode) -> io::Result<()> {
+    let wanted = FileType::from_raw_mode(kind.mode_bits());
+    let made = insist(&[(dir, name)], || match kind {
+        FileKind::Directory => fs::mkdirat(dir, name, Mode::RWXU),
+        FileKind::Symlink => fs::symlinkat(&target[..], dir, name),
+        _ => fs::mknodat(dir, name, wanted, Mode::RUSR | Mode::WUSR, (*rdev).into()),
+    });
+    if made == Err(Errno::EXIST) && kind_of(&open_within(dir, name, HANDLE)?)? == wanted { Ok(()) } else { made }
+}
+
+/// Opens a regular file for writing.
+pub(super) fn open_file(inode: &OwnedFd) -> io::Result<File> {
+    if kind_of(inode)? != FileType::RegularFile {
+        return Err(Errno::INVAL);
+    }
+    insist(&[(inode, b"")], || fs::open(reopened(inode), OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())).map(File::from)
+}
+
+pub(super) fn punch(file: &File, offset: u64, len: u64) -> io::Result<()> {
+    match fs::fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, len) {
+        Err(Errno::OPNOTSUPP) if len <= ZEROS_MAX => {}
+        punched => return punched,
+    }
+    let (end, zeros) = (offset.saturating_add(len).min(fs::fstat(file)?.st_size as u64), vec![0; 1 << 20]);
+    let write = |at| file.write_all_at(&zeros[..zeros.len().min((end - at) as usize)], at);
+    (offset..end).step_by(zeros.len()).try_for_each(write).map_err(|error| errno_of(&error))
 }
 
 /// The target of a stream.
@@ -236,7 +258,9 @@ impl Tree {
             Record::Make(path, inode) => ("make", path, self.make(path, inode)),
             Record::Link(path, existing) => ("link", path, self.link(path, existing)),
             Record::Write(path, offset, bytes) => ("write", path, self.write(path, *offset, bytes)),
-            Record::Punch(path, offset, len) => ("make a hole in", path, self.punch(path, *offset, *len)),
+            Record::Punch(path, offset, len) => {
+                ("make a hole in", path, self.file(path).and_then(|file| punch(file, *offset, *len)))
+            }
             Record::Facts(path, facts) => ("set the attributes of", path, self.set(path, facts)),
         };
         result.map_err(|error| {
@@ -297,12 +321,7 @@ impl Tree {
 
     fn file(&mut self, path: &Path) -> io::Result<&File> {
         if self.file.as_ref().is_none_or(|(known, _)| known != path) {
-            let inode = self.inode(path)?;
-            if kind_of(&inode)? != FileType::RegularFile {
-                return Err(Errno::INVAL);
-            }
-            let open = || fs::open(reopened(&inode), OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty());
-            self.file = Some((path.clone(), insist(&[(&inode, b"")], open)?.into()));
+            self.file = Some((path.clone(), open_file(&self.inode(path)?)?));
         }
         self.file.as_ref().map(|(_, file)| file).ok_or(Errno::BADF)
     }
@@ -383,14 +402,8 @@ impl Tree {
         Ok(())
     }
 
-    fn make(&mut self, path: &Path, NewInode { kind, rdev, target }: &NewInode) -> io::Result<()> {
-        let ((dir, name), wanted) = (self.place(path)?, FileType::from_raw_mode(kind.mode_bits()));
-        let made = insist(&[(&dir, name)], || match kind {
-            FileKind::Directory => fs::mkdirat(&dir, name, Mode::RWXU),
-            FileKind::Symlink => fs::symlinkat(&target[..], &dir, name),
-            _ => fs::mknodat(&dir, name, wanted, Mode::RUSR | Mode::WUSR, (*rdev).into()),
-        });
-        if made == Err(Errno::EXIST) && kind_of(&open_within(&dir, name, HANDLE)?)? == wanted { Ok(()) } else { made }
+    fn make(&mut self, path: &Path, new: &NewInode) -> io::Result<()> {
+        self.place(path).and_then(|(dir, name)| make_inode(&dir, name, new))
     }
 
     fn link(&mut self, path: &Path, existing: &Path) -> io::Result<()> {
@@ -402,70 +415,15 @@ impl Tree {
         self.file(path)?.write_all_at(bytes, offset).map_err(|error| errno_of(&error))
     }
 
-    fn punch(&mut self, path: &Path, offset: u64, len: u64) -> io::Result<()> {
-        let file = self.file(path)?;
-        match fs::fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, len) {
-            Err(Errno::OPNOTSUPP) if len <= ZEROS_MAX => {}
-            punched => return punched,
-        }
-        let (end, zeros) = (offset.saturating_add(len).min(fs::fstat(file)?.st_size as u64), vec![0; 1 << 20]);
-        (offset..end).step_by(zeros.len()).try_for_each(|at| self.write(path, at, &zeros[..zeros.len().min((end - at) as usize)]))
-    }
-
     fn set(&mut self, path: &Path, facts: &Facts) -> io::Result<()> {
         let inode = self.inode(path)?;
-        let (stat, at) = (fs::fstat(&inode)?, reopened(&inode));
-        let kind = FileType::from_raw_mode(stat.st_mode);
-        if kind == FileType::RegularFile && stat.st_size as u64 != facts.size {
+        if kind_of(&inode)? == FileType::RegularFile && fs::fstat(&inode)?.st_size as u64 != facts.size {
             fs::ftruncate(self.file(path)?, facts.size)?;
         }
         self.file = None;
-        // The times come first, because they reveal a flag that forbids all the rest.
-        insist(&[(&inode, b"")], || fs::utimensat(fs::CWD, &at, &times(facts.atime, facts.mtime), AtFlags::empty()))?;
-        let mut mode = Mode::from_raw_mode(facts.mode & 0o7777);
-        if (stat.st_uid, stat.st_gid) != (facts.uid, facts.gid) {
-            let ids =
-                (facts.uid != u32::MAX && facts.gid != u32::MAX).then(|| (Uid::from_raw(facts.uid), Gid::from_raw(facts.gid)));
-            match ids
-                .ok_or(Errno::INVAL)
-                .and_then(|(uid, gid)| fs::chownat(&inode, "", Some(uid), Some(gid), AtFlags::EMPTY_PATH))
-            {
-                // A program must not run with the rights of the wrong owner.
-                Err(Errno::PERM | Errno::INVAL) => {
-                    (self.omissions.owners, mode) = (self.omissions.owners + 1, mode - Mode::SUID - Mode::SGID)
-                }
-                changed => changed?,
-            }
-        }
-        let mut is_whole = set_xattrs(&inode, facts)?;
-        if kind != FileType::Symlink {
-            fs::chmod(&at, mode)?;
-        }
-        let flags = IFlags::from_bits_truncate(facts.flags.of_linux());
-        is_whole &= flags.is_empty() || change_flags(&inode, |own| own | flags).is_ok();
-        self.omissions.attributes += u64::from(!is_whole);
+        let refused = facts::set(&inode, facts)?;
+        self.omissions.owners += refused.owners;
+        self.omissions.attributes += refused.attributes;
         Ok(())
     }
-}
-
-/// Gives an inode exactly these extended attributes. Returns false if the target refuses some.
-fn set_xattrs(inode: &OwnedFd, facts: &Facts) -> io::Result<bool> {
-    let (at, mut list) = (reopened(inode), Vec::with_capacity(NAMES_BYTES));
-    done_if(Errno::OPNOTSUPP, fs::listxattr(&at, rustix::buffer::spare_capacity(&mut list)).map(drop))?;
-    // The target's own policy labels its files.
-    let is_surplus = |name: &&[u8]| !name.is_empty() && *name != b"security.selinux" && !facts.xattrs.contains_key(*name);
-    let removals = list.split(|byte| *byte == 0).filter(is_surplus).map(|name| (name, None));
-    let mut is_whole = true;
-    for (name, value) in removals.chain(facts.xattrs.iter().map(|(name, value)| (&name[..], Some(value)))) {
-        let step =
-            || value.map_or_else(|| fs::removexattr(&at, name), |value| fs::setxattr(&at, name, value, XattrFlags::empty()));
-        match insist(&[(inode, b"")], step) {
-            Ok(()) => {}
-            // ext4 has one block for all attributes of an inode, and says that it lacks space.
-            Err(Errno::NOSPC) if has_room(inode)? => is_whole = false,
-            Err(Errno::OPNOTSUPP | Errno::PERM | Errno::ACCESS | Errno::TOOBIG | Errno::RANGE) => is_whole = false,
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(is_whole)
 }

@@ -1,6 +1,9 @@
 //! Streams, restores and replications. The tests need root and /dev/fuse. `ci` runs them.
 
 use harness::cluster::{Options, RealCluster, sh};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
 
 /// A script stands for ssh.
 const PREAMBLE: &str = r#"
@@ -48,13 +51,12 @@ pulsar replicate add dev "$there" --every 1h --ssh "$PWD/ssh"
 pulsar replicate run dev; same copy plain
 
 mkdir -p n2/q/sub n2/out; pulsar replicate run dev; pulsar quota set "$PWD/copy/q" --size 50M; mv n2/q/sub n2/out
-for run in first resumed; do refused 'across the border' pulsar replicate run dev; done
-pulsar quota remove "$PWD/copy/q"; pulsar replicate run dev "$there" --force; same n2 copy
+mkdir n2/q/new; echo text >n2/q/new/one; ln n2/q/new/one n2/q/two
+pulsar replicate run dev; same n2 copy; test copy/q/two -ef copy/q/new/one; pulsar quota remove "$PWD/copy/q"
 
 sed 's/^PATH=/trap "" XFSZ; ulimit -f 8192; &/' ssh >narrow; chmod +x narrow
 pulsar replicate add dev "ssh://c$PWD/small" --every 1h --ssh "$PWD/narrow"
-refused 'force skips such files' pulsar replicate run dev "ssh://c$PWD/small"
-pulsar replicate run dev "ssh://c$PWD/small" --force | grep 'incomplete.*too large'
+pulsar replicate run dev "ssh://c$PWD/small" | grep 'incomplete.*too large'
 test -e small/link; test ! -e small/hole
 has_gaps() {
     if pulsar replicate status >said; then exit 1; fi; grep 'lacks files' said; grep 'incomplete as of' said
@@ -62,6 +64,7 @@ has_gaps() {
 }
 has_gaps; echo 'exit 1' >narrow; pulsar replicate add dev "ssh://c$PWD/small"; has_gaps
 refused 'cannot copy' pulsar replicate run dev "ssh://c$PWD/small"; has_gaps
+cp ssh narrow; pulsar replicate run dev "ssh://c$PWD/small"; same n2 small; pulsar replicate status
 pulsar replicate remove dev "ssh://c$PWD/small"
 
 for to in x y z; do pulsar replicate add dev "$PWD/$to"; done
@@ -87,8 +90,9 @@ mkdir n1/d; for file in $(seq 50); do : >n1/d/$file; done; head -c 8M /dev/urand
 pulsar snapshot create dev a; pulsar send dev@a | pulsar receive copy/tree
 for file in $(seq 50); do setfattr -n user.own -v "$(printf %0500d "$file")" n1/d/$file; done; : >n1/log
 pulsar snapshot create dev b; pulsar send dev@b --from a >stream
-refused 'No space' sh -c 'cat /dev/zero >copy/filler'; truncate -s -40K copy/filler; sync copy/filler
-refused 'No space' pulsar receive copy/tree <stream
+rm copy/tree/.pulsar-receive/spare; refused 'No space' sh -c 'cat /dev/zero >>copy/filler'; truncate -s -40K copy/filler; sync copy/filler
+refused 'No space.*--in-place' pulsar receive copy/tree <stream; test -s copy/tree/log
+refused 'No space' pulsar receive copy/tree --in-place <stream
 rm copy/filler; pulsar receive copy/tree <stream
 test "$(getfattr -d copy/tree/d/* | grep -c user.own)" = 50
 "#;
@@ -99,7 +103,7 @@ mount -t tmpfs -o size=3M none copy; trap 'umount -l copy' EXIT
 pulsar snapshot create dev a; pulsar send dev@a | pulsar receive copy
 seq 400000 >n1/big; for file in w x y z; do seq 130000 >n1/$file; done
 pulsar snapshot create dev b; pulsar send dev@b --from a >stream
-(trap '' XFSZ; ulimit -f 2048; refused 'No space' pulsar receive copy --force <stream)
+(trap '' XFSZ; ulimit -f 2048; refused 'No space' pulsar receive copy --force --in-place <stream)
 mount -o remount,size=30M copy; pulsar receive copy <stream
 pulsar receive copy --state 2>&1 | grep 'lacks files'
 "#;
@@ -115,6 +119,30 @@ pulsar snapshot create dev b; pulsar send dev@b --from a | pulsar receive copy
 test "$(ls -A copy/q)" = new
 "#;
 
+/// Programs write in a copy without a role, after a restore. The source then tries to continue its stream.
+const RESTORED_COPY: &str = r#"
+pulsar mkfs copy; pulsar mount copy copy; trap 'umount -l copy' EXIT
+echo old >n1/f; pulsar snapshot create dev a; pulsar send dev@a | pulsar receive copy
+seq 300000 >n1/f; pulsar snapshot create dev b; pulsar send dev@b --from a >stream
+head -c 1500000 stream | refused '--resume' pulsar receive copy --in-place
+pulsar snapshot restore copy a; echo mine >>copy/f
+refused 'M /f' pulsar receive copy <stream; test "$(cat copy/f | tr '\n' ' ')" = 'old mine '
+"#;
+
+/// `rsync` has filled the target, which has no room to stage a new version of its largest file.
+const ADOPTION: &str = r#"
+mount -t tmpfs -o size=5M none copy; trap 'umount -l copy' EXIT
+mkdir -p n1/sub/d; seq 500000 >n1/sub/big; echo text >n1/sub/d/f; echo x >n1/sub/x.tmp; rsync -a n1/sub/ copy; echo more >>n1/sub/d/f
+pulsar replicate add dev "$PWD/copy" --every 1h --dir /sub --exclude '*.tmp' --adopt | grep 'this run [0-9.]* \(B\|KiB\)'
+rm n1/sub/x.tmp; pulsar replicate run dev; same n1/sub copy; pulsar replicate verify dev
+rm copy/d/f; (pulsar replicate verify dev || true) | grep '/d/f: it is missing'; if pulsar replicate status; then exit 1; fi
+pulsar replicate verify dev --repair; same n1/sub copy; pulsar replicate status
+seq 2 500000 >n1/sub/big; refused 'needs at least.*--in-place' pulsar replicate run dev; seq 500000 | cmp - copy/big
+pulsar replicate add dev "$PWD/copy" --in-place; pulsar replicate run dev; same n1/sub copy
+seq 900000 >n1/sub/huge; refused 'No space' pulsar replicate run dev
+rm n1/sub/huge; pulsar replicate run dev "$PWD/copy" --force; same n1/sub copy; pulsar replicate status
+"#;
+
 fn run(script: &str) {
     let cluster = RealCluster::up(&Options::default());
     let (program, config) = (cluster.program().display(), cluster.config(1));
@@ -128,6 +156,28 @@ fn run(script: &str) {
 #[ignore = "needs root and /dev/fuse"]
 fn a_copy_fails_over_and_back() {
     run(FAIL_OVER);
+}
+
+#[test]
+#[ignore = "long: needs root and /dev/fuse"]
+fn a_restore_ends_a_partial_stream() {
+    run(RESTORED_COPY);
+}
+
+#[test]
+#[ignore = "long: has many runs"]
+fn a_copy_is_adopted_and_mended() {
+    run(ADOPTION);
+}
+
+#[test]
+#[ignore = "long: needs sshd, and kills fifty runs"]
+fn no_kill_leaves_half_a_copy() {
+    let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clusters/long_streams.sh"));
+    command.arg(harness::cluster::pulsar()).arg("50");
+    let output = harness::cluster::run(command, Duration::from_secs(1200)).expect("the drill ends");
+    println!("{}", output.text);
+    assert_eq!(output.code, 0, "{}", output.errors);
 }
 
 #[test]

@@ -1,0 +1,288 @@
+//! Compares a copy with the description of a snapshot, and notes what it lacks.
+//!
+//! Invariant: a comparison changes no file of the copy.
+
+use super::cursor::{Cursor, misfit};
+use super::effect::{ASIDE_PREFIX, Tally, inode_in, is_absence, is_of_one_file};
+use super::facts::{self, has_time, is_kind};
+use super::tree::{self, DIRECTORY, errno_of};
+use super::{ReceiveError, Result, Target, cannot};
+use crate::FileKind;
+use crate::ops::LOST_AND_FOUND;
+use crate::transfer::OWN_DIRECTORY;
+use crate::transfer::record::{Checksum, Decoder, Facts, NewInode};
+use crate::transfer::step::{self, CHUNK_BYTES, Comparison, Entry, Header, Lack, Note, Step, TOP};
+use bytes::Bytes;
+use rustix::fs::{self, Mode, OFlags, SeekFrom};
+use rustix::io::{self, Errno};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::Read;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+
+/// The most ranges of one file. The last one then grows.
+const RANGES_MAX: usize = 1 << 16;
+/// The number of differences whose notes the state keeps.
+const SHOWN_MAX: usize = 10;
+
+/// A file whose checksums are arriving.
+struct Open {
+    number: u64,
+    note: Note,
+    file: File,
+    /// The size that it should have, and the size that it has.
+    sizes: [u64; 2],
+    /// Whether it has changed later than at the source. It may then hold what nobody else has.
+    is_newer: bool,
+    checked: u64,
+    ranges: Vec<Range<u64>>,
+}
+
+impl Open {
+    fn differs(&mut self, range: Range<u64>) {
+        let is_full = self.ranges.len() >= RANGES_MAX;
+        match self.ranges.last_mut() {
+            Some(last) if last.end >= range.start || is_full => last.end = last.end.max(range.end),
+            _ => self.ranges.push(range),
+        }
+    }
+
+    /// Reads some bytes. `None` if the file is too short, or if the disk has lost them.
+    fn read(&self, at: u64, len: u64) -> io::Result<Option<Vec<u8>>> {
+        let mut bytes = vec![0; len as usize];
+        match self.file.read_exact_at(&mut bytes, at).map_err(|error| errno_of(&error)) {
+            Err(Errno::IO | Errno::INVAL) => Ok(None),
+            read => read.map(|()| Some(bytes)),
+        }
+    }
+
+    /// Checks that only zeros follow, up to an offset.
+    fn expect_zeros(&mut self, end: u64) -> io::Result<()> {
+        let end = end.min(self.sizes[1]);
+        while self.checked < end {
+            let at = match fs::seek(&self.file, SeekFrom::Data(self.checked)) {
+                Ok(at) if at < end => at,
+                Ok(_) | Err(Errno::NXIO) => break,
+                Err(_) => self.checked,
+            };
+            self.checked = end.min(at + CHUNK_BYTES);
+            if self.read(at, self.checked - at)?.is_none_or(|bytes| bytes.iter().any(|byte| *byte != 0)) {
+                self.differs(at..self.checked);
+            }
+        }
+        Ok(())
+    }
+
+    fn expect(&mut self, at: u64, len: u64, sum: &Checksum) -> io::Result<()> {
+        self.expect_zeros(at)?;
+        self.checked = at.saturating_add(len);
+        if self.read(at, len)?.is_none_or(|bytes| step::sum(&bytes) != *sum) {
+            self.differs(at..self.checked);
+        }
+        Ok(())
+    }
+}
+
+struct Comparer {
+    cursor: Cursor,
+    how: Comparison,
+    is_torn: bool,
+    found: Tally,
+    /// The names that the source has confirmed, for each directory on the way.
+    seen: Vec<BTreeSet<Bytes>>,
+    /// The copy's inode for each number with several names, and the number for each of the copy's inodes with several names.
+    inodes: BTreeMap<u64, u64>,
+    numbers: BTreeMap<u64, u64>,
+    /// The inodes that may differ only in what the target refuses.
+    doubtful: BTreeSet<u64>,
+    open: Option<Open>,
+}
+
+impl Comparer {
+    fn note(&self, name: &[u8], reason: &str) -> Note {
+        self.cursor.note(self.cursor.way.dirs.len(), name, reason.into())
+    }
+
+    fn seen(&mut self) -> &mut BTreeSet<Bytes> {
+        let depth = self.cursor.way.dirs.len();
+        self.seen.resize_with(depth + 1, BTreeSet::new);
+        &mut self.seen[depth]
+    }
+
+    fn close(&mut self) -> io::Result<()> {
+        let Some(mut open) = self.open.take() else { return Ok(()) };
+        let [wanted, own] = open.sizes;
+        open.expect_zeros(wanted)?;
+        if own != wanted {
+            open.differs(wanted.min(own)..wanted.max(own));
+        }
+        if !open.ranges.is_empty() {
+            let is_whole = open.is_newer && !self.is_torn;
+            // The contents matter more than a time that differs too.
+            self.found.lacks.remove(&open.number);
+            self.found.lack(open.number, open.note, |lack| (lack.is_whole, lack.ranges) = (is_whole, open.ranges));
+        }
+        Ok(())
+    }
+
+    /// Returns why the copy needs the inode anew, if it does.
+    fn has(&mut self, entry: &Entry, new: &NewInode, facts: &Facts, has_links: bool) -> io::Result<Option<&'static str>> {
+        // The lack of a directory covers all below it.
+        let Ok(dir) = self.cursor.dir() else { return Ok(None) };
+        let inode = match inode_in(&dir, &entry.name) {
+            Err(error) if is_absence(error) => return Ok(Some("it is missing")),
+            inode => inode,
+        };
+        self.seen().insert(entry.name.clone());
+        let inode = inode?;
+        let stat = fs::fstat(&inode)?;
+        let is_same = match new.kind {
+            _ if !is_kind(&stat, new.kind) => return Ok(Some("it has another type")),
+            FileKind::Symlink => fs::readlinkat(&inode, "", Vec::new())?.as_bytes() == new.target,
+            FileKind::CharDevice | FileKind::BlockDevice => stat.st_rdev == u64::from(new.rdev),
+            FileKind::File => self.how.is_thorough || stat.st_size as u64 == facts.size && has_time(&stat, facts.mtime),
+            _ => true,
+        };
+        if !is_same {
+            return Ok(Some("it has other contents"));
+        }
+        let is_shared = stat.st_nlink > 1 && new.kind != FileKind::Directory;
+        if is_shared && *self.numbers.entry(stat.st_ino).or_insert(entry.number) != entry.number {
+            return Ok(Some("it is a hard link to another file"));
+        }
+        if has_links && let Some(first) = self.inodes.insert(entry.number, stat.st_ino) {
+            return Ok((first != stat.st_ino).then_some("it is no hard link to its other names"));
+        }
+        let (refused, difference) = facts::compare(&inode, facts)?;
+        self.found.refused.add(refused);
+        if let Some(reason) = difference {
+            self.found.lack(entry.number, self.note(&entry.name, reason), |_| {});
+            self.doubtful.extend((reason == facts::OTHER_EXTRAS).then_some(entry.number));
+        }
+        if new.kind == FileKind::File && self.how.is_thorough && !self.found.lacks_whole(entry.number) {
+            let open = |flags| fs::open(tree::reopened(&inode), OFlags::RDONLY | OFlags::CLOEXEC | flags, Mode::empty());
+            self.open = Some(Open {
+                number: entry.number,
+                note: self.note(&entry.name, "it has other contents"),
+                file: open(OFlags::NOATIME).or_else(|_| open(OFlags::empty()))?.into(),
+                sizes: [facts.size, stat.st_size as u64],
+                is_newer: (stat.st_mtime, stat.st_mtime_nsec as u32) > (facts.mtime.seconds, facts.mtime.nanos),
+                checked: 0,
+                ranges: Vec::new(),
+            });
+        }
+        Ok(None)
+    }
+
+    fn listed(&mut self) -> io::Result<()> {
+        let (seen, number) = (std::mem::take(self.seen()), self.cursor.number());
+        let Ok(dir) = self.cursor.dir().and_then(|dir| fs::openat(&dir, ".", DIRECTORY, Mode::empty())) else { return Ok(()) };
+        for name in tree::names_in(&dir)? {
+            let is_own = number == TOP && (name == OWN_DIRECTORY.as_bytes() || name == LOST_AND_FOUND);
+            if !is_own && !seen.contains(&name[..]) && !name.starts_with(ASIDE_PREFIX.as_bytes()) {
+                let note = self.note(&name, "the source does not have it");
+                self.found.lack(number, note, |lack| lack.surplus.push(name.into()));
+            }
+        }
+        Ok(())
+    }
+
+    fn take(&mut self, step: &Step) -> Result<()> {
+        let failed = |error: Errno| ReceiveError::Target("read its files".into(), error.into());
+        match step {
+            Step::Sum(_, len, _) if *len > CHUNK_BYTES => return Err(misfit("too long a checksum")),
+            Step::Sum(at, len, sum) => {
+                return self.open.as_mut().map_or(Ok(()), |open| open.expect(*at, *len, sum)).map_err(failed);
+            }
+            // The copy may have the last good version, so it asks for nothing.
+            Step::Unreadable(..) => self.open = None,
+            _ => self.close().map_err(failed)?,
+        }
+        if self.cursor.follow(step)? {
+            self.seen();
+            return Ok(());
+        }
+        match step {
+            Step::Has(entry, new, facts, has_links) => {
+                let reason = match self.has(entry, new, facts, *has_links) {
+                    Err(error) if is_of_one_file(error) => Some("the receiver cannot read it"),
+                    reason => reason.map_err(failed)?,
+                };
+                if let Some(reason) = reason {
+                    self.found.lack(entry.number, self.note(&entry.name, reason), |lack| lack.is_whole = true);
+                }
+            }
+            Step::Unreadable(entry, why) => {
+                self.seen().insert(entry.name.clone());
+                let note = self.note(&entry.name, &format!("the source cannot read it: {why:.200}"));
+                let is_missing = self.cursor.dir().and_then(|dir| inode_in(&dir, &entry.name)).is_err();
+                self.found.lack(entry.number, note, |lack| (lack.is_skipped, lack.is_whole) = (true, is_missing));
+            }
+            Step::Listed => self.listed().map_err(failed)?,
+            Step::End => {}
+            _ => return Err(misfit("a change within a comparison")),
+        }
+        Ok(())
+    }
+}
+
+/// The number of differences that a lack stands for.
+pub(super) fn count(lack: &Lack) -> u64 {
+    lack.surplus.len().max(1) as u64
+}
+
+impl Target<'_> {
+    /// Reads a comparison, and stores its result.
+    pub(super) fn compare(&mut self, stream: &mut Decoder<impl Read>, header: &Header, how: Comparison) -> Result<()> {
+        if how.mends && self.state.is_in_place() {
+            return Err(ReceiveError::Mismatch("it has a part of a stream; run 'pulsar receive --drop' first".into()));
+        }
+        let mut comparer = Comparer {
+            cursor: Cursor::new(&self.root, &self.own).map_err(cannot("open it"))?,
+            how,
+            is_torn: self.state.is_torn,
+            found: Tally::default(),
+            seen: Vec::new(),
+            inodes: BTreeMap::new(),
+            numbers: BTreeMap::new(),
+            doubtful: BTreeSet::new(),
+            open: None,
+        };
+        loop {
+            let step = stream.step()?;
+            comparer.take(&step)?;
+            if step == Step::End {
+                break;
+            }
+        }
+        let (Tally { mut lacks, refused, .. }, state) = (comparer.found, &mut self.state);
+        if !how.mends {
+            // No repair would mend what the target is known to refuse.
+            if refused.attributes <= state.tally.refused.attributes {
+                let has_contents = |lack: &Lack| !lack.is_whole && lack.ranges.is_empty() && lack.surplus.is_empty();
+                lacks.retain(|number, lack| !(comparer.doubtful.contains(number) && has_contents(lack)));
+            }
+            lacks.retain(|number, _| !state.tally.lacks.get(number).is_some_and(|known| known.is_skipped));
+            let notes = lacks.values().filter_map(|lack| lack.note.clone()).take(SHOWN_MAX);
+            state.differences = (lacks.values().map(count).sum(), notes.collect());
+            return self.save();
+        }
+        if how.is_thorough {
+            (state.tally.refused, state.differences, state.has_gaps) = (refused, Default::default(), false);
+            let is_current = !state.is_torn && state.current.as_ref().is_some_and(|own| own.uuid == header.subject.to.uuid);
+            state.compared = (!is_current).then(|| header.subject.to.clone());
+            (state.source, state.exclude) = (header.subject.dir.clone(), header.exclude[1].clone());
+        } else {
+            for (number, known) in std::mem::take(&mut state.tally.lacks) {
+                let lack = lacks.entry(number).or_insert_with(|| Lack { is_doubted: false, ..known.clone() });
+                lack.is_whole |= known.is_whole;
+                if lack.ranges.is_empty() {
+                    lack.ranges = known.ranges;
+                }
+            }
+        }
+        (state.tally.lacks, state.numbered_by) = (lacks, header.source);
+        self.save().and_then(|()| if self.state.run.is_some() { self.drop_run() } else { Ok(()) })
+    }
+}

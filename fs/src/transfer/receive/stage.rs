@@ -1,0 +1,503 @@
+//! Stages a stream, and changes the copy after its end.
+//!
+//! New files wait in the directory `run`, and two logs there hold the changes of names and of old files. The last step reads only
+//! these, in phases. The state names the phase, and all of one phase is durable before the next begins.
+//!
+//! Invariants:
+//! - Before the last step, the copy is untouched. Removing the log of names drops the run, and needs no space.
+//! - The last step begins only with a reserve for all that it writes.
+//! - In place, the last step for the names comes before the data, and the data goes straight into the copy.
+
+use super::cursor::{Cursor, misfit};
+use super::effect::{At, Effects, Tally};
+use super::facts::free_bytes;
+use super::tree::{self, errno_of, insist, make_directory};
+use super::{Omissions, RUN, ReceiveError, Result, STAGING, Target, cannot};
+use crate::store::directory::check_name;
+use crate::transfer::record::{self, Beginning, Checksum, Decoder, Record, StreamError, Subject};
+use crate::transfer::step::{self, Fate, Header, Lack, Purpose, Step, Way};
+use rustix::fs::{self, FallocateFlags, Mode, OFlags};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::os::fd::OwnedFd;
+use tokio::time::Instant;
+
+/// The logs of the names and of the contents. A stream of version 1 lies in the first.
+pub(super) const LOGS: [&str; 2] = ["names", "contents"];
+const WAITING: &str = "waiting";
+/// The tree of a whole stream.
+const TREE: &str = "tree";
+const RESERVE: &str = "reserve";
+/// The space for a name in a directory, and for a block.
+const NAME_BYTES: u64 = 512;
+const BLOCK_BYTES: u64 = 4096;
+/// The last step takes its reserve in slices of at least this size.
+const SLICE_BYTES: u64 = 4 << 20;
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// How far a run has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Phase {
+    /// The stream arrives.
+    Staging,
+    /// Inodes leave the names that they lose, and wait for others.
+    Taking,
+    /// The other old names go.
+    Removing,
+    /// The new names come.
+    Placing,
+    /// Inodes get their bytes and attributes.
+    Filling,
+    /// The copy equals the snapshot.
+    Done,
+}
+
+/// A stream that a target has in part, or whose last step has not ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Run {
+    pub(super) header: Header,
+    pub(super) version: u32,
+    /// The number of its durable steps.
+    pub(super) position: u64,
+    pub(super) phase: Phase,
+    /// The sizes of the logs, and the offset in one of them up to which this phase is durable.
+    logs: [u64; 2],
+    applied: u64,
+    /// The space that the last step needs.
+    needs: u64,
+    pub(super) is_full: bool,
+    pub(super) tally: Tally,
+}
+
+impl Run {
+    /// Whether the rest of it needs no stream.
+    pub(super) fn has_arrived(&self) -> bool {
+        self.phase == Phase::Done || self.phase > Phase::Staging && self.header.purpose == Purpose::Stage
+    }
+
+    fn is_whole(&self) -> bool {
+        self.header.subject.from.is_none()
+    }
+}
+
+/// A log that grows.
+struct Log {
+    file: BufWriter<File>,
+    len: u64,
+    way: Way,
+}
+
+impl Log {
+    /// Opens a log, and forgets what lies beyond its durable size.
+    fn open(dir: &OwnedFd, name: &str, len: u64) -> io::Result<Log> {
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = File::from(fs::openat(dir, name, flags, Mode::RUSR | Mode::WUSR)?);
+        file.set_len(len).map(|()| Log { file: BufWriter::with_capacity(BUFFER_BYTES, file), len, way: Way::default() })
+    }
+
+    fn append(&mut self, record: &impl Serialize) -> Result<()> {
+        let mut frame = Vec::new();
+        record::frame(&mut frame, &Checksum::default(), &postcard::to_stdvec(record).unwrap_or_default());
+        self.len += frame.len() as u64;
+        self.file.write_all(&frame).map_err(cannot("stage the stream"))
+    }
+
+    fn add(&mut self, step: &Step) -> Result<()> {
+        self.way.tell().iter().chain([step]).try_for_each(|step| self.append(step))
+    }
+
+    fn flush(&mut self) -> Result<u64> {
+        self.file.flush().map(|()| self.len).map_err(cannot("stage the stream"))
+    }
+}
+
+fn read_log(dir: &OwnedFd, name: &str) -> Result<Decoder<BufReader<File>>> {
+    let file = fs::openat(dir, name, OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
+    Ok(Decoder::of_log(BufReader::with_capacity(BUFFER_BYTES, file.map_err(cannot("read the staged stream"))?.into())))
+}
+
+fn damaged(error: StreamError) -> ReceiveError {
+    ReceiveError::Target("read the staged stream".into(), io::Error::other(error))
+}
+
+fn errno(error: &ReceiveError) -> Option<Errno> {
+    if let ReceiveError::Target(_, error) = error { Some(errno_of(error)) } else { None }
+}
+
+fn open_reserve(dir: &OwnedFd, flags: OFlags) -> rustix::io::Result<OwnedFd> {
+    fs::openat(dir, RESERVE, OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC | flags, Mode::RUSR | Mode::WUSR)
+}
+
+/// Gives a part of the reserve to the last step. Returns false if nothing is left.
+fn release(dir: &OwnedFd) -> bool {
+    let shrink = |file: OwnedFd| {
+        let size = fs::fstat(&file)?.st_size as u64;
+        fs::ftruncate(&file, size.saturating_sub(SLICE_BYTES.max(size / 8)))?;
+        fs::fsync(&file).map(|()| size > 0)
+    };
+    open_reserve(dir, OFlags::empty()).and_then(shrink).unwrap_or(false)
+}
+
+/// The directory `run`, and what applies steps.
+struct Work<'a> {
+    dir: OwnedFd,
+    effects: Effects<'a>,
+}
+
+fn attribute_bytes(facts: &record::Facts) -> u64 {
+    let bytes = facts.xattrs.iter().map(|(name, value)| (name.len() + value.len()) as u64).sum::<u64>();
+    bytes.next_multiple_of(BLOCK_BYTES)
+}
+
+/// Stages one step of a stream of changes. Returns the space that it needs later, if it goes into a log.
+fn stage_change(effects: &mut Effects<'_>, [names, contents]: &mut [Log; 2], step: &Step) -> Result<Option<u64>> {
+    let Some(entry) = step.entry() else { return Ok(None) };
+    match step {
+        Step::Old(_, was, fate) => match effects.judge(entry, was.as_ref(), *fate)? {
+            Fate::Stays => Ok(None),
+            fate @ (Fate::Goes | Fate::Ends) => names.add(&Step::Old(entry.clone(), None, fate)).map(|()| Some(0)),
+            fate => names.add(&Step::Old(entry.clone(), None, fate)).map(|()| Some(NAME_BYTES)),
+        },
+        Step::Make(_, new, size, _) => {
+            effects.make(entry, new, *size, At::Waiting)?;
+            names.add(step).map(|()| Some(NAME_BYTES))
+        }
+        Step::Put(..) => names.add(step).map(|()| Some(NAME_BYTES)),
+        Step::Unreadable(..) => effects.fill(step, At::Waiting).map(|()| None),
+        Step::Write(..) | Step::Punch(..) | Step::Facts(..) if effects.tally.lacks_whole(entry.number) => Ok(None),
+        Step::Write(..) | Step::Punch(..) if effects.is_waiting(entry.number) => effects.fill(step, At::Waiting).map(|()| None),
+        Step::Write(_, _, bytes) => contents.add(step).map(|()| Some(bytes.len() as u64 + BLOCK_BYTES)),
+        Step::Punch(..) => contents.add(step).map(|()| Some(BLOCK_BYTES)),
+        Step::Facts(_, facts) => contents.add(step).map(|()| Some(attribute_bytes(facts))),
+        _ => Err(misfit("a comparison among its changes")),
+    }
+}
+
+/// Stages one step of a whole stream, which builds its tree in the directory `run`.
+fn stage_whole(effects: &mut Effects<'_>, [_, contents]: &mut [Log; 2], step: &Step) -> Result<Option<u64>> {
+    match step {
+        Step::Make(entry, new, size, is_last) => {
+            effects.make(entry, new, *size, At::Name)?;
+            if !is_last {
+                effects.share(entry)?;
+            }
+        }
+        Step::Put(entry, _) => effects.put(entry, None, false)?,
+        // A mode or a flag could forbid the move to the top, or a further name.
+        Step::Facts(_, facts) if effects.cursor.way.dirs.is_empty() || facts.flags.of_linux() != 0 => {
+            effects.file = None;
+            return contents.add(step).map(|()| Some(NAME_BYTES + attribute_bytes(facts)));
+        }
+        Step::Write(..) | Step::Punch(..) | Step::Facts(..) | Step::Unreadable(..) => effects.fill(step, At::Name)?,
+        _ => return Err(misfit("an old name in a whole stream")),
+    }
+    Ok(None)
+}
+
+/// Applies one step of a log, if it belongs to the phase.
+fn apply(effects: &mut Effects<'_>, phase: Phase, step: &Step) -> Result<()> {
+    match (phase, step) {
+        (Phase::Taking, Step::Old(entry, _, fate @ (Fate::Shares | Fate::Waits)))
+        | (Phase::Removing, Step::Old(entry, _, fate @ (Fate::Goes | Fate::Ends | Fate::Aside))) => effects.depart(entry, *fate),
+        (Phase::Placing, Step::Make(entry, new, size, is_last)) => effects.put(entry, Some((new, *size)), *is_last),
+        (Phase::Placing, Step::Put(entry, is_last)) => effects.put(entry, None, *is_last),
+        (Phase::Filling, _) => effects.fill(step, At::Name),
+        _ => Ok(()),
+    }
+}
+
+impl Target<'_> {
+    fn work<'a>(&self, own: &'a OwnedFd, run: &Run) -> Result<Work<'a>> {
+        let open = || {
+            let dir = make_directory(own, RUN)?;
+            let is_apart = run.is_whole() && run.phase == Phase::Staging;
+            let root = if is_apart { make_directory(&dir, TREE)? } else { rustix::io::dup(&self.root)? };
+            let mut cursor = Cursor::new(&root, &make_directory(&dir, WAITING)?)?;
+            cursor.follows_moves = matches!(run.phase, Phase::Taking | Phase::Removing);
+            rustix::io::Result::Ok((dir, cursor))
+        };
+        let ((dir, cursor), name) = (open().map_err(cannot("write in it"))?, &run.header.subject.to.name);
+        let label = if check_name(name.as_bytes()).is_ok() && !name.starts_with('.') { name.clone() } else { "unnamed".into() };
+        let (is_torn, is_copy) = (self.state.is_torn, run.phase > Phase::Staging);
+        Ok(Work { dir, effects: Effects { cursor, tally: run.tally.clone(), own, label, is_torn, is_copy, file: None } })
+    }
+
+    fn own(&self) -> Result<OwnedFd> {
+        rustix::io::dup(&self.own).map_err(cannot("open it"))
+    }
+
+    /// Makes all changes durable, and then a run's progress. The last step may take its reserve for that.
+    fn store_run(&mut self, run: &Run) -> Result<Instant> {
+        self.state.run = Some(run.clone());
+        loop {
+            match self.save() {
+                Err(error) if errno(&error) == Some(Errno::NOSPC) && self.run_directory().is_ok_and(|dir| release(&dir)) => {}
+                saved => return saved.map(|()| Instant::now()),
+            }
+        }
+    }
+
+    pub(super) fn run_directory(&self) -> Result<OwnedFd> {
+        fs::openat(&self.own, RUN, tree::DIRECTORY, Mode::empty()).map_err(cannot("open its staging directory"))
+    }
+
+    fn new_run(&self, header: &Header, version: u32, phase: Phase) -> Run {
+        let mut tally = self.state.tally.clone();
+        if header.subject.from.is_none() {
+            tally = Tally { moved_aside: tally.moved_aside, ..Tally::default() };
+        } else if version > 1 && header.answers == step::sum_of(&tally.lacks) && header.source == self.state.numbered_by {
+            // Only a comparison ends a doubt.
+            tally.lacks.retain(|_, lack| lack.is_doubted);
+            tally
+                .lacks
+                .values_mut()
+                .for_each(|lack| *lack = Lack { is_doubted: true, note: lack.note.take(), ..Lack::default() });
+        } else if version > 1 && header.source != self.state.numbered_by && !tally.lacks.is_empty() {
+            tally.lacks = [(step::TOP, Lack { is_doubted: true, ..Lack::default() })].into();
+        }
+        Run { header: header.clone(), version, position: 0, phase, logs: [0; 2], applied: 0, needs: 0, is_full: false, tally }
+    }
+
+    /// Records that a stream of version 1 has ended in place.
+    pub(super) fn end_in_place(&mut self, header: &Header) -> Result<()> {
+        self.state.running = None;
+        self.store_run(&self.new_run(header, 1, Phase::Done)).map(drop)
+    }
+
+    fn no_room(&mut self, needed: u64) -> ReceiveError {
+        let dropped = self.drop_run();
+        let free = free_bytes(&self.own).ok().flatten().unwrap_or(0);
+        dropped.err().unwrap_or(ReceiveError::NoRoom { needed, free })
+    }
+
+    /// Reads a stream to its end, or continues one. The caller has checked that it fits the target.
+    pub(super) fn stage(&mut self, stream: &mut Decoder<impl Read>, beginning: &Beginning) -> Result<()> {
+        let Beginning { header, version, skipped } = beginning;
+        let mut run = self.state.run.clone().unwrap_or_else(|| self.new_run(header, *version, Phase::Staging));
+        let is_staged = run.header.purpose == Purpose::Stage && !run.is_whole();
+        // The data for old files needs space twice: in the log, and in the files.
+        let needed = header.bytes[0].saturating_add(header.bytes[1].saturating_mul(2));
+        if self.state.run.is_none() {
+            self.clear(RUN)?;
+            self.use_spare();
+            if is_staged && free_bytes(&self.own).map_err(cannot("open it"))?.is_some_and(|free| free < needed) {
+                return Err(self.no_room(needed));
+            }
+        }
+        run.is_full = false;
+        let staged = match version {
+            1 => self.spool(stream, &mut run, *skipped),
+            _ => self.stage_steps(stream, &mut run, *skipped),
+        };
+        let Err(error) = staged else { return Ok(()) };
+        if matches!(errno(&error), Some(Errno::NOSPC | Errno::DQUOT | Errno::FBIG)) {
+            if is_staged {
+                return Err(self.no_room(needed.max(stream.bytes.saturating_add(run.needs))));
+            }
+            self.state.run.iter_mut().for_each(|run| run.is_full = true);
+            let _ = self.save();
+        }
+        Err(error)
+    }
+
+    /// Stores a stream of version 1 as it is.
+    fn spool(&mut self, stream: &mut Decoder<impl Read>, run: &mut Run, skipped: u64) -> Result<()> {
+        let dir = make_directory(&self.own, RUN).map_err(cannot("write in it"))?;
+        let mut log = Log::open(&dir, LOGS[0], run.logs[0]).map_err(cannot("stage the stream"))?;
+        let mut saved = self.store_run(run)?;
+        for number in skipped.. {
+            let record = stream.record();
+            if number == run.position
+                && let Ok(record) = &record
+                && *record != Record::End
+            {
+                log.append(record)?;
+                run.position += 1;
+                run.needs += self.step_bytes;
+                run.needs += match record {
+                    Record::Write(_, _, bytes) => bytes.len() as u64 + BLOCK_BYTES,
+                    Record::Make(..) | Record::Punch(..) => BLOCK_BYTES,
+                    Record::Facts(_, facts) => attribute_bytes(facts),
+                    Record::Remove(_) | Record::Barrier => 0,
+                    _ => NAME_BYTES,
+                };
+            }
+            let is_last = matches!(record, Ok(Record::End) | Err(_));
+            if is_last || saved.elapsed() >= self.save_every {
+                run.logs[0] = log.flush()?;
+                saved = self.store_run(run)?;
+            }
+            if is_last {
+                record?;
+                break;
+            }
+        }
+        log.append(&Record::End).and_then(|()| log.flush()).map(drop)
+    }
+
+    fn stage_steps(&mut self, stream: &mut Decoder<impl Read>, run: &mut Run, skipped: u64) -> Result<()> {
+        if run.phase > Phase::Staging {
+            self.change_names(run)?;
+        }
+        let own = self.own()?;
+        let Work { dir, mut effects } = self.work(&own, run)?;
+        let open = |at: usize| Log::open(&dir, LOGS[at], run.logs[at]).map_err(cannot("stage the stream"));
+        let (mut logs, mut number) = ([open(0)?, open(1)?], skipped);
+        let mut saved = self.store_run(run)?;
+        loop {
+            let step = stream.step();
+            let (is_last, mut is_named) = (matches!(step, Ok(Step::End) | Err(_)), false);
+            match &step {
+                Ok(Step::End) | Err(_) => {}
+                Ok(step) if effects.cursor.follow(step)? => logs.iter_mut().for_each(|log| match step {
+                    Step::Down(dir) => log.way.dirs.push(dir.clone()),
+                    _ => log.way.truncate(effects.cursor.way.dirs.len()),
+                }),
+                Ok(_) if number < run.position => number += 1,
+                Ok(step) => {
+                    let needs = match (run.phase, step) {
+                        (Phase::Staging, _) if run.is_whole() => stage_whole(&mut effects, &mut logs, step)?,
+                        (Phase::Staging, _) => stage_change(&mut effects, &mut logs, step)?,
+                        (_, Step::Write(..) | Step::Punch(..) | Step::Facts(..) | Step::Unreadable(..)) => {
+                            effects.fill(step, At::Name).map(|()| None)?
+                        }
+                        _ => return Err(misfit("a name after its contents")),
+                    };
+                    run.needs += needs.map_or(0, |bytes| bytes + self.step_bytes);
+                    (number, run.position) = (number + 1, run.position + 1);
+                    is_named = *step == Step::Named && run.header.purpose == Purpose::InPlace;
+                }
+            }
+            if is_last || is_named || saved.elapsed() >= self.save_every {
+                // A write that a file still holds back must precede the position.
+                effects.file = None;
+                (run.logs, run.tally) = ([logs[0].flush()?, logs[1].flush()?], effects.tally.clone());
+                run.phase = if is_named { Phase::Taking } else { run.phase };
+                saved = self.store_run(run)?;
+            }
+            if is_named {
+                self.change_names(run)?;
+                let way = std::mem::take(&mut effects.cursor.way);
+                effects = self.work(&own, run)?.effects;
+                effects.cursor.way = way;
+            }
+            if is_last {
+                return match (step?, run.header.purpose, run.phase) {
+                    (_, Purpose::InPlace, Phase::Staging) => Err(misfit("no end of its names")),
+                    _ => Ok(()),
+                };
+            }
+        }
+    }
+
+    /// Runs one phase of the last step, from its stored offset.
+    fn run_phase(&mut self, run: &mut Run, next: Phase) -> Result<()> {
+        let own = self.own()?;
+        let Work { dir, mut effects } = self.work(&own, run)?;
+        let (phase, at) = (run.phase, usize::from(run.phase == Phase::Filling));
+        let (mut log, mut saved) = (read_log(&dir, LOGS[at])?, Instant::now());
+        let with_reserve = |effects: &mut Effects<'_>, step: &dyn Fn(&mut Effects<'_>) -> Result<()>| loop {
+            match step(effects) {
+                Err(error) if errno(&error) == Some(Errno::NOSPC) && release(&dir) => {}
+                done => return done,
+            }
+        };
+        if phase == Phase::Placing && run.is_whole() {
+            let top = make_directory(&dir, TREE).map_err(cannot("open its staging directory"))?;
+            for name in tree::names_in(&top).map_err(cannot("open its staging directory"))? {
+                with_reserve(&mut effects, &|effects| {
+                    let rename = || insist(&[(&self.root, &name)], || fs::renameat(&top, &name[..], &self.root, &name[..]));
+                    effects.displace(&self.root, &name).and_then(|()| rename()).map_err(cannot("move the new tree into it"))
+                })?;
+            }
+        }
+        while log.bytes < run.logs[at] {
+            let step = log.step().map_err(damaged)?;
+            if effects.cursor.follow(&step)? || log.bytes <= run.applied {
+                continue;
+            }
+            with_reserve(&mut effects, &|effects| apply(effects, phase, &step))?;
+            if saved.elapsed() >= self.save_every {
+                effects.file = None;
+                (run.applied, run.tally) = (log.bytes, effects.tally.clone());
+                saved = self.store_run(run)?;
+            }
+        }
+        effects.file = None;
+        (run.phase, run.applied, run.tally) = (next, 0, effects.tally);
+        self.store_run(run).map(drop)
+    }
+
+    fn change_names(&mut self, run: &mut Run) -> Result<()> {
+        for (phase, next) in
+            [(Phase::Taking, Phase::Removing), (Phase::Removing, Phase::Placing), (Phase::Placing, Phase::Filling)]
+        {
+            if run.phase == phase {
+                self.run_phase(run, next)?;
+            }
+        }
+        // Later the removal of a waiting name would lift the flags that its inode has got.
+        tree::remove_all(&self.run_directory()?, WAITING.as_bytes()).map_err(cannot("empty its staging directory"))
+    }
+
+    /// Takes the space for the last step. A target that cannot allocate ahead must at least have it.
+    fn reserve(&self, bytes: u64) -> Result<bool> {
+        let dir = self.run_directory()?;
+        let allocate = |file| fs::fallocate(&file, FallocateFlags::empty(), 0, bytes);
+        match if bytes == 0 { Ok(()) } else { open_reserve(&dir, OFlags::CREATE).and_then(allocate) } {
+            Ok(()) => Ok(true),
+            Err(Errno::NOSPC | Errno::DQUOT) => Ok(false),
+            Err(_) => Ok(free_bytes(&dir).map_err(cannot("open it"))?.is_none_or(|free| free >= bytes)),
+        }
+    }
+
+    /// Decides that the stream that [`Target::take`] has read to its end takes effect. [`Target::last_step`] must follow.
+    ///
+    /// # Errors
+    /// `NoRoom` if the last step would lack space. The stream is then dropped.
+    pub fn commit(&mut self) -> Result<()> {
+        let Some(mut run) = self.state.run.clone().filter(|run| !run.has_arrived()) else { return Ok(()) };
+        if run.header.purpose == Purpose::InPlace {
+            run.phase = Phase::Done;
+            return self.store_run(&run).map(drop);
+        }
+        if !self.reserve(run.needs)? {
+            if run.is_whole() {
+                let _ = fs::unlinkat(self.run_directory()?, RESERVE, fs::AtFlags::empty());
+                self.store_run(&Run { is_full: true, ..run })?;
+                return Err(cannot("reserve space for its last step")(Errno::NOSPC));
+            }
+            return Err(self.no_room((run.logs.iter().sum::<u64>() + run.needs).saturating_add(run.header.bytes[0])));
+        }
+        run.phase = if run.is_whole() { Phase::Placing } else { Phase::Taking };
+        if run.version == 1 {
+            self.clear(STAGING)?;
+            self.state.running = Some((run.header.subject.clone(), 0));
+        }
+        self.store_run(&run).map(drop)
+    }
+
+    /// Applies a stream that has arrived, or continues that after a crash. The caller must then call [`Target::finish`].
+    /// Returns its subject and, for version 1, what the target has refused. Returns `None` if no stream has arrived.
+    ///
+    /// # Errors
+    /// If the target fails. Another call continues.
+    pub fn last_step(&mut self) -> Result<Option<(Subject, Omissions)>> {
+        let Some(mut run) = self.state.run.clone().filter(Run::has_arrived) else { return Ok(None) };
+        let mut omissions = Omissions::default();
+        if run.phase < Phase::Done && run.version == 1 {
+            let dir = self.run_directory()?;
+            while release(&dir) {}
+            omissions = self.receive(&mut read_log(&dir, LOGS[0])?, &run.header.subject, 0)?;
+            self.end_in_place(&run.header)?;
+        } else if run.phase < Phase::Done {
+            self.change_names(&mut run)?;
+            self.run_phase(&mut run, Phase::Done)?;
+        }
+        // A snapshot of the copy must not keep the logs.
+        self.clear(RUN).and_then(|()| self.clear(STAGING)).map(|()| Some((run.header.subject, omissions)))
+    }
+}
