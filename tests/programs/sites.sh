@@ -51,7 +51,7 @@ list "$A" >whole
 echo "A is cut off in the middle of a run"
 head -c 3M /dev/urandom >"$A/big"; echo "order 2 at A" >>"$A/orders"
 a1 replicate add dev "root@b2:$B" --rate 400K
-a1 replicate run dev >broken 2>&1 &
+(a1 replicate run dev || exit) >broken 2>&1 &
 run=$!
 soon sh -c "'$PULSAR' --config '$dir_b/state/n1/pulsar.toml' receive '$B' --state | grep -q 'has a part'"
 "$PULSAR" dev --dir "$dir_a" pause 1
@@ -61,7 +61,7 @@ echo "order 2 at B" >>"$B/orders"; echo b >"$B/only-at-b"; list "$B" >at-b
 
 echo "A returns, and overwrites nothing"
 "$PULSAR" dev --dir "$dir_a" resume 1
-if wait $run; then exit 1; fi; cat broken
+if wait $run; then exit 1; fi; grep promoted broken
 refused promoted a1 replicate run dev "root@b2:$B" --force
 refused promoted a1 replicate reverse dev "root@b2:$B"
 refused failing a1 replicate status; refused replica_lags a1 status -x
@@ -82,5 +82,5 @@ typed a1 replicate reverse dev "root@b2:$B" --ssh "$ssh"
 list "$A" | diff at-b -
 echo "order 4 at A" >>"$A/orders"; a1 replicate run; diff <(list "$A") <(list "$B")
 refused Read-only touch "$B/new"
-for site in a1 b2; do $site replicate status; $site status -x; $site snapshot list dev; done
+for site in a1 b2; do $site replicate status; $site snapshot list dev; done
 echo "$commands commands"

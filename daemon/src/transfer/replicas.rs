@@ -166,7 +166,8 @@ impl Commands {
             Err(why) => return Err(self.record_failure((fs.id, &fs.name), target, why).await),
         };
         let (lacks, is_whole) = (fs.record_flaws(target, &flaws).await?, !has_gaps && flaws.is_whole());
-        let after = Health { state: if is_whole { ReplicaState::Whole } else { ReplicaState::Degraded }, lacks };
+        let state = if is_whole { ReplicaState::Whole } else { ReplicaState::Degraded };
+        let after = Health { state, lacks, lacks_uncounted: has_gaps && flaws.is_whole() };
         let state = if is_whole { "current" } else { "incomplete" };
         let text = format!("{} -> {target}: {state}; this run {} in {} s", fs.name, human(run.bytes), run.seconds);
         let has_warned = !warnings.is_empty();

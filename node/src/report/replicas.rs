@@ -56,8 +56,10 @@ impl ReplicaState {
 pub struct Health {
     /// The state.
     pub state: ReplicaState,
-    /// What the copy lacks. All counts are 0 in a degraded copy whose nodes or target are too old to count.
+    /// What the copy lacks.
     pub lacks: Lacks,
+    /// Whether it lacks files, and its target or some node is too old to count them.
+    pub lacks_uncounted: bool,
 }
 
 /// The age of a copy. Before its first run has ended, the age of its orders.
@@ -77,7 +79,7 @@ impl Health {
             Replica { last: None, .. } => ReplicaState::New,
             _ => ReplicaState::Whole,
         };
-        Health { state, lacks }
+        Health { state, lacks, lacks_uncounted: replica.failure.has_gaps && lacks == Lacks::default() }
     }
 
     /// Says what the copy lacks.
@@ -90,7 +92,7 @@ impl Health {
         let parts =
             Vec::from_iter(parts.map(|(count, what)| format!("{what}{count} file{}", if *count == 1 { "" } else { "s" })));
         match parts.is_empty() {
-            true => (self.state == ReplicaState::Degraded).then(|| "it lacks files that the target has refused".into()),
+            true => self.lacks_uncounted.then(|| "it lacks files that the target has refused".into()),
             false => Some(format!("it lacks {}", parts.join(", "))),
         }
     }

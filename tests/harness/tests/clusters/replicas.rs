@@ -23,7 +23,7 @@ echo old >n2/file; exec 3>>n2/file
 pulsar replicate demote dev
 refused 'Read-only' cp ssh n2/file; refused 'Read-only' rm n1/file; refused 'Read-only' chmod 600 n2/file
 refused 'Read-only' sh -c 'cat ssh >&3'
-pulsar gc dev start; pulsar fsck dev --repair
+pulsar gc start dev; pulsar fsck dev --repair
 pulsar --config state/n2/pulsar.toml restart; refused 'Read-only' sh -c 'cat ssh >&3'
 pulsar replicate promote dev; echo new >&3; exec 3>&-
 test "$(cat n1/file | tr '\n' ' ')" = 'old new '
