@@ -109,7 +109,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The copy of {{ $labels.fs }} at {{ $labels.target }} lacks files, owners or attributes.
-          description: Run 'pulsar replicate verify'. It names the files.
+          description: Run 'pulsar replicate verify {{ $labels.fs }}'. It names the files.
 
       - alert: PulsarPathLossy
         expr: avg_over_time(pulsar_path_loss_ratio[10m]) > 0.05

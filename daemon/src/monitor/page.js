@@ -42,7 +42,7 @@ function servicesAnswer(services) {
   const down = services.filter(({ state }) => !["running", "stopped", "done"].includes(state));
   if (!down.length) return { level: "ok", text: services.some(({ state }) => state === "stopped") ? "all that should" : "yes" };
   const level = down.every(({ state }) => state === "starting") ? "warning" : "bad";
-  return { level, text: `not ${down.map(({ name }) => name).join(", ")}` };
+  return { level, text: `no: ${down.map(({ name, state }) => `${name} is ${state}`).join(", ")}` };
 }
 
 function answers(status) {

@@ -48,6 +48,10 @@ pub(crate) const READER_GONE: &str = "the receiver has gone";
 /// The interval at which a client hears of the progress. It gives up on a silent daemon.
 const TELL_EVERY: Duration = Duration::from_millis(250);
 
+/// How often a replica tries to take a snapshot of a whole state, and its pause between two tries.
+const CUTS_MAX: u32 = 30;
+const CUT_PAUSE: Duration = Duration::from_secs(10);
+
 /// A request about streams. `fs` is the name of a file system.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -261,9 +265,17 @@ impl Opened {
         }
     }
 
-    /// Takes a snapshot whose name has a prefix and the time.
+    /// Takes a snapshot whose name has a prefix and the time. A replica waits for a whole state, so that it passes no other on.
     async fn take_dated(&self, prefix: &str, origin: Origin) -> Outcome<Snapshot> {
-        self.take(&format!("{prefix}-{}", name_at(now(&self.node))), origin, None).await
+        for _ in 0..CUTS_MAX {
+            let taken = self.take(&format!("{prefix}-{}", name_at(now(&self.node))), origin.clone(), None).await?;
+            if self.is_between_streams(&taken).await? {
+                return Ok(taken);
+            }
+            self.delete([&taken].into_iter()).await?;
+            tokio::time::sleep(CUT_PAUSE).await;
+        }
+        Err(Failure::new("this replica stays in the middle of a stream from its own source"))
     }
 
     /// Deletes those of these snapshots that nobody holds.
@@ -339,7 +351,7 @@ impl Commands {
             }
             Order::Replicate { fs, wish } => Box::pin(self.add_replica(&open(fs).await?, wish, meter)).await.map(Answer::done),
             Order::Demote { fs } => self.demote(&open(fs).await?, meter).await.map(Answer::done),
-            Order::Role { fs, order } => Box::pin(open(fs).await?.follow_role_order(order, fd, meter)).await,
+            Order::Role { fs, order } => Box::pin(open(fs).await?.follow_role_order(order, fd)).await,
             Order::Roles => self.node.until_member().await.and_then(|()| report(TransferReport::Roles(role::roles(&self.node)))),
             Order::Remove { fs, target } => self.remove_replica(&open(fs).await?, target).await.map(Answer::done),
             Order::Run { fs, target, force } => {

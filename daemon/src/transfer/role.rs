@@ -6,9 +6,8 @@
 //!
 //! Excludes: the check of each commit (`fs`), and the return to the last whole state (`pulsar replicate promote`).
 
-use super::{Meter, Opened, now, socket};
+use super::{Opened, now, socket};
 use cluster::config::{Level, Role, RoleChanges, SiteCommand, Snapshots};
-use fs::transfer::Scope;
 use node::Node;
 use node::failure::{Context, Failure, Outcome, bail};
 use node::report::answer::Answer;
@@ -105,7 +104,7 @@ impl Opened {
         self.node.change_sites(self.id, SiteCommand::Demote(seen)).await
     }
 
-    pub(super) async fn follow_role_order(&self, order: &RoleOrder, fd: Option<OwnedFd>, meter: &Meter) -> Outcome<Answer> {
+    pub(super) async fn follow_role_order(&self, order: &RoleOrder, fd: Option<OwnedFd>) -> Outcome<Answer> {
         let (all, name) = (self.snapshots(), &self.name);
         let is_admitted = match order {
             RoleOrder::Describe => return Ok(Answer::Transfer(TransferReport::Site(SiteReport::of(&self.uuid(), &all)))),
@@ -118,7 +117,7 @@ impl Opened {
                     Terms::AsItIs if all.sites.role.is_none() => return Ok(Answer::done("")),
                     Terms::AsItIs => {}
                     Terms::NewReplica if self.node.require(Level::HOLDS).await.is_err() => return Ok(Answer::done("")),
-                    Terms::WayBack(base) if !applicant.force && self.has_changed_since(&base, meter).await? => {
+                    Terms::WayBack(base) if !applicant.force && self.differs(&(Some(base.clone()), None)).await? => {
                         bail!(
                             "it has changes since {base}; replicate them the other way, or run 'pulsar replicate demote {name}' there"
                         );
@@ -138,10 +137,6 @@ impl Opened {
             }
         };
         self.admit(socket(fd)?, is_admitted).map(|()| Answer::done("admitted"))
-    }
-
-    async fn has_changed_since(&self, snapshot: &str, meter: &Meter) -> Outcome<bool> {
-        Ok(!self.diff(&(Some(snapshot.into()), None), &Scope::default(), meter).await?.is_empty())
     }
 
     /// Lets the maker of a socket write while the file system keeps a role.

@@ -1,8 +1,10 @@
 //! Keeps the snapshots of a directory that receives streams.
 
-use super::Opened;
 use super::source::version;
+use super::{Meter, Opened};
 use cluster::config::{Origin, Role, Snapshot, SnapshotCommand};
+use fs::ops::LOST_AND_FOUND;
+use fs::transfer::Scope;
 use fs::transfer::record::{Path, Subject};
 use node::failure::{Outcome, bail};
 use node::report::names::show_path;
@@ -21,6 +23,23 @@ impl Opened {
     pub(super) fn bases(&self, dir: &Path) -> Vec<SnapshotId> {
         let all = self.snapshots();
         all.shown().rev().filter(|own| has_arrived_in(own, dir) != Some(false)).map(|own| (&version(own)).into()).collect()
+    }
+
+    /// Whether a snapshot equals the last one that a replica has received before it. That holds in all other file systems.
+    pub(super) async fn is_between_streams(&self, taken: &Snapshot) -> Outcome<bool> {
+        let all = self.snapshots();
+        let whole = all.in_this_role().filter(|own| own.has_arrived_whole() && own.number < taken.number).last();
+        let Some(whole) = whole.filter(|_| all.sites.is_read_only()) else { return Ok(true) };
+        let sides = (Some(whole.title.name.clone()), Some(taken.title.name.clone()));
+        Ok(!self.differs(&sides).await?)
+    }
+
+    /// Whether two states differ. After a crash the collector moves files to `lost+found`, and that does not count.
+    pub(super) async fn differs(&self, sides: &(Option<String>, Option<String>)) -> Outcome<bool> {
+        let lines = Box::pin(self.diff(sides, &Scope::default(), &Meter::default())).await?;
+        let is_rescued = |path: &String| path.split('/').nth(1).is_some_and(|top| top.as_bytes() == LOST_AND_FOUND);
+        let has_rescued = lines.iter().any(|line| is_rescued(&line.path));
+        Ok(lines.iter().any(|line| !(is_rescued(&line.path) || has_rescued && line.path == "/")))
     }
 
     /// Takes the snapshot of a stream, and returns its name.
@@ -47,8 +66,9 @@ impl Opened {
         }
         let all = self.snapshots();
         let from = subject.from.as_ref().and_then(|from| all.shown().find(|own| own.title.uuid == from.uuid));
-        // The stream builds on what this replica has sent, so the direction has turned.
-        if let Some(target) = from.and_then(|from| all.holder(from)).filter(|_| all.sites.is_read_only() && subject.is_replica) {
+        // The first stream of this replica builds on what it has sent, so the direction has turned.
+        let is_first = all.sites.is_read_only() && all.in_this_role().find(|own| own.has_arrived_whole()) == Some(&taken);
+        if let Some(target) = from.and_then(|from| all.holder(from)).filter(|_| is_first && subject.is_replica) {
             self.change(SnapshotCommand::Replicate(target.into(), None)).await?;
         }
         self.node.note_common(self.id, from, &taken).await?;

@@ -42,9 +42,10 @@ test "$(cat copy/.snapshots/2*Z/file copy/.snapshots/replica-*/file | sort | tr 
 last=$(pulsar replicate status copy --json | sed -n 's/.*"snapshot": "\(.*\)".*/\1/p')
 refused 'last whole state' pulsar snapshot delete copy "$last"
 refused 'is a replica' pulsar snapshot restore copy "$last" /file
+pulsar replicate add copy "$PWD/third"; pulsar replicate run copy; grep fourth third/file
 pulsar status | grep 'keeps 3 monthly; a read-only replica'
 rm -r state/n1/data/replications; sed -i '/^allow *=/d' state/n1/pulsar.toml
-refused 'lost the order' pulsar replicate run
+refused 'lost the order' pulsar replicate run dev
 "#;
 
 /// The commands of the first release with replications, and then the new ones.
