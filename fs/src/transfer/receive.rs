@@ -40,9 +40,8 @@ pub use tree::Omissions;
 
 const STATE: &str = "state.json";
 const DRAFT: &str = "state.new";
-/// The staging directories of a stream and of a restore.
+/// The staging directory of a stream of version 1.
 const STAGING: &str = "staging";
-const RESTORING: &str = "restore";
 /// The directory of a staged stream, and that of the names that the receiver has moved aside.
 const RUN: &str = "run";
 const ASIDE: &str = "aside";
@@ -490,27 +489,6 @@ impl<'a> Target<'a> {
     fn clear(&self, staging: &str) -> Result<()> {
         tree::remove_all(&self.own, staging.as_bytes()).map_err(cannot("empty its staging directory"))
     }
-
-    /// Applies a stream between two snapshots of the target itself. It stores no position, because a new stream can start anywhere.
-    ///
-    /// # Errors
-    /// If the stream is bad, or the target refuses.
-    pub fn restore(&mut self, stream: &mut Decoder<impl Read>) -> Result<Omissions> {
-        // The position of a partial stream means nothing in the restored tree.
-        if self.state.partial().is_some() {
-            self.end_stream()?;
-        }
-        self.clear(RESTORING)?;
-        let mut tree = Tree::new(&self.root, &self.own, RESTORING).map_err(cannot("write in it"))?;
-        loop {
-            match stream.record()? {
-                Record::End => break,
-                record => tree.apply(&record)?,
-            }
-        }
-        self.clear(RESTORING).and_then(|()| (self.sync)(&self.root).map_err(cannot("make its changes durable")))?;
-        Ok(tree.omissions)
-    }
 }
 
 /// Removes a directory with all below it, whatever its modes and flags.
@@ -520,7 +498,7 @@ pub(crate) fn remove_tree(dir: &Path) -> io::Result<()> {
 }
 
 impl Drop for Target<'_> {
-    /// A restore and a refused stream leave nothing behind.
+    /// A refused stream leaves nothing behind.
     fn drop(&mut self) {
         if tree::names_in(&self.own).is_ok_and(|names| names.is_empty()) {
             let _ = tree::remove_unseen(&self.root, OWN_DIRECTORY);

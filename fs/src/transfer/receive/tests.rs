@@ -83,7 +83,19 @@ impl Room {
     }
 
     fn restore(&self, stream: &[u8]) {
-        Target::open(&self.copy(), NO_SYNC).unwrap().restore(&mut Decoder::open(stream).unwrap().0).unwrap();
+        apply(&Target::open(&self.copy(), NO_SYNC).unwrap(), stream).unwrap();
+    }
+}
+
+/// Applies the records of any stream of version 1, whatever the target has received.
+fn apply(target: &Target<'_>, stream: &[u8]) -> Result<()> {
+    target.clear(STAGING)?;
+    let (mut stream, mut tree) = (Decoder::open(stream)?.0, Tree::new(&target.root, &target.own, STAGING).unwrap());
+    loop {
+        match stream.record()? {
+            Record::End => return target.clear(STAGING),
+            record => tree.apply(&record)?,
+        }
     }
 }
 
@@ -366,8 +378,8 @@ fn no_record_reaches_outside_the_target() {
             let mut encoder = Encoder::default();
             let all = [Record::Begin(Subject::default(), 0)].into_iter().chain(made).chain(attempt.clone()).chain([Record::End]);
             assert!(all.into_iter().all(|record| encoder.add(&record)));
-            let mut target = Target::open(&room.copy(), NO_SYNC).unwrap();
-            let result = target.restore(&mut Decoder::open(&encoder.bytes[..]).unwrap().0);
+            let target = Target::open(&room.copy(), NO_SYNC).unwrap();
+            let result = apply(&target, &encoder.bytes);
             assert!(result.is_err() || !leaving.contains(&text), "{attempt:?}");
             assert_eq!(of_directory(&outside, rights), before, "{attempt:?}");
             ["dir", "file", "own", "alias"].iter().for_each(|name| tree::remove_all(&target.root, name.as_bytes()).unwrap());

@@ -403,3 +403,27 @@ fn no_step_reaches_outside_the_target() {
     }
     assert!(accepted > seeds(600).end / 3, "{accepted}");
 }
+
+/// A restore revives inodes that the copy has already dropped, and the snapshots in between have them without a name.
+#[tokio::test]
+async fn streams_follow_restores() {
+    for seed in 0..std::env::var("FS_TRANSFER_SEEDS").map_or(4, |seeds| seeds.parse().unwrap()) {
+        let (mut sites, mut random, mut taken) = (Sites::new().await, Prng::new(seed), Vec::new());
+        let rights = sites.room.rights();
+        for round in 0..4 {
+            for _ in 0..2 {
+                sites.f.churn(&mut random, 25, rights, &[]).await;
+                taken.push(sites.f.snap());
+                if random.below(2) == 0 {
+                    sites.run().await;
+                }
+            }
+            let (present, wanted) = (sites.f.snap(), &taken[random.below(taken.len() as u64) as usize]);
+            let means = crate::restore::Means { points_back: true, keeps_present: true, dead: std::collections::BTreeSet::new() };
+            let plan = sites.f.fs.plan_restore((wanted, &present), &sites.scope, means, &mut |_, _, _| {}).await.unwrap();
+            assert_eq!(sites.f.fs.restore(&plan, &|| true, &mut |_, _, _| {}).await.unwrap().failures, []);
+            sites.run().await;
+            sites.assert_whole(&format!("seed {seed}, round {round}")).await;
+        }
+    }
+}
