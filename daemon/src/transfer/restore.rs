@@ -94,6 +94,7 @@ impl Opened {
         if order.only_plans {
             return Ok(report);
         }
+        let _saved_hold = if saves { Some(self.hold(&present.1, Work::Restore).await) } else { None };
         let restored = self.fs.restore(&plan, goes_on, &mut |text, done, total| meter.set(text, done, total)).await;
         let restored = restored.map_err(|error| {
             let why = if error == FsError::Stale { "somebody has deleted its snapshot".into() } else { error.to_string() };
