@@ -40,7 +40,7 @@ fn states_open_with_and_without_drains() {
 #[test]
 fn each_level_keeps_its_encoding() {
     let pool = [1, 1, 1, 7, 1, 1, 2, 5];
-    let golden: [&[u8]; 9] = [
+    let golden: [&[u8]; 10] = [
         &[],
         &pool,
         &[1, 2, 1, 3],
@@ -50,6 +50,10 @@ fn each_level_keeps_its_encoding() {
         &[6, 5, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8, 5, 3, 1, 1, 6],
         &[7, 5, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8, 5, 3, 1, 1, 6],
         &[8, 6, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8, 5, 3, 1, 1, 6, 6, 1, 0],
+        &[
+            9, 7, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8, 5, 3, 1, 1, 6, 6, 1,
+            0, 8, 1, 0,
+        ],
     ];
     let mut config = Config::default();
     for (level, _) in golden.iter().enumerate() {
