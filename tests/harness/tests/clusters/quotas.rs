@@ -127,7 +127,9 @@ fn snapshot_delete_alone_frees_full_disks() {
     pulsar(&cluster, 1, &["quota", "remove", &mount.join("tree").display().to_string()]);
     sh(&mount, "rm -r tree && : > log && ! echo more > more");
     sh(&mount, "cd .snapshots/s; cksum old | cmp - sum && cmp log tree/a/b/y");
-    assert!(pulsar(&cluster, 1, &["snapshot", "delete", "dev", "s", "--dry-run"]).contains("free 21."));
+    // The file has 21.8 MiB. The small files and the metadata count as soon as their removal is durable.
+    let plan = pulsar(&cluster, 1, &["snapshot", "delete", "dev", "s", "--dry-run"]);
+    assert!(["21.8", "21.9", "22.0", "22.1"].iter().any(|size| plan.contains(&format!("free {size} MiB"))), "{plan}");
     pulsar(&cluster, 1, &["snapshot", "delete", "dev", "s"]);
     sh(&mount, "head -c 20M /dev/zero > more; sync more");
     cluster.fsck(1);
