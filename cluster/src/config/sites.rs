@@ -90,7 +90,7 @@ pub enum SiteCommand {
     /// Makes a replica writable.
     Promote,
     /// Sets the orders for a target, with their options.
-    Replicate(String, Replica, ReplicaOptions),
+    Replicate(String, Box<(Replica, ReplicaOptions)>),
     /// This target has reported what it lacks.
     Lacks(String, Lacks),
     /// Hands a received snapshot to the schedule, under a new name.
@@ -165,7 +165,8 @@ impl Config {
             SiteCommand::Refuse | SiteCommand::Promote if !own.sites.is_read_only() => {}
             SiteCommand::Refuse => own.set_role(Role::Promoting),
             SiteCommand::Promote => own.set_role(Role::Promoted),
-            SiteCommand::Replicate(target, replica, options) => {
+            SiteCommand::Replicate(target, orders) => {
+                let (replica, options) = &**orders;
                 own.sites.options.insert(target.clone(), options.clone());
                 self.change_snapshots(fs, &SnapshotCommand::Replicate(target.clone(), Some(replica.clone())))?;
             }
@@ -227,7 +228,7 @@ mod tests {
         assert_eq!(replica.last_whole().map(|whole| whole.number), Some(received));
         assert_eq!(change(&mut config, &SiteCommand::Promote).last_whole(), None);
         let sent = cut(&mut config, Origin::Replication("a1".into()));
-        let order = SiteCommand::Replicate("a1".into(), Replica::default(), ReplicaOptions::default());
+        let order = SiteCommand::Replicate("a1".into(), Box::default());
         assert_eq!(change(&mut config, &order).ways_back().count(), 0);
         config.change_snapshots(FS, &SnapshotCommand::Replicate("a1".into(), None)).unwrap();
         let own = config.snapshots_of(FS);

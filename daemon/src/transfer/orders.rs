@@ -256,7 +256,7 @@ impl Commands {
         route.record_consent(&settings)?;
         let every = duration(replica.every);
         if self.node.config().level >= Level::HOLDS {
-            self.node.change_sites(fs.id, SiteCommand::Replicate(target.clone(), replica, options)).await?;
+            self.node.change_sites(fs.id, SiteCommand::Replicate(target.clone(), Box::new((replica, options)))).await?;
         } else {
             fs.change(SnapshotCommand::Replicate(target.clone(), Some(replica))).await?;
         }

@@ -76,7 +76,7 @@ impl Scene {
         let below = format!("/{name}/");
         for path in Listing::of(&self.fs).await.unwrap().0.keys().filter(|path| path.starts_with(&below)) {
             let dir = self.fs.lookup(above, name.as_bytes()).await.unwrap().ino;
-            self.fs.unlink(&ROOT, dir, path[below.len()..].as_bytes()).await.unwrap();
+            self.fs.unlink(&ROOT, dir, &path.as_bytes()[below.len()..]).await.unwrap();
         }
         self.fs.rmdir(&ROOT, above, name.as_bytes()).await.unwrap();
     }
@@ -198,7 +198,7 @@ fn no_crash_spoils_a_restore() {
 }
 
 #[test]
-fn crashed_revivals_leave_nothing_in_lost_and_found() {
+fn crashed_revivals_leave_no_orphans() {
     planted::require_found(&[Bug::RevivalBeforeEntry], async || {
         let (mut scene, _) = prepare().await;
         scene.fs.unlink(&ROOT, scene.fs.root(), b"a").await.unwrap();

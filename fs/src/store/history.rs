@@ -302,10 +302,11 @@ impl History {
                 continue;
             }
             let gone = Vec::from_iter(btree::remove(tx, self, key, &[]).await?.map(After::Write));
-            for rest in [record.part(record.blocks.start, blocks.start), record.part(blocks.end(), record.blocks.end())] {
-                if let Some(rest) = rest {
-                    self.add(tx, &rest, &gone).await?;
-                }
+            for rest in [record.part(record.blocks.start, blocks.start), record.part(blocks.end(), record.blocks.end())]
+                .into_iter()
+                .flatten()
+            {
+                self.add(tx, &rest, &gone).await?;
             }
         }
         Ok(())

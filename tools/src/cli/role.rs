@@ -16,13 +16,14 @@ use node::report::answer::Answer;
 use node::report::names::show_name;
 use node::report::replicas::PlaceReport;
 use node::report::transfer::TransferReport;
-use rustix::fs::Access;
+use rustix::fs::{Access, FlockOperation};
 use std::io::Read;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// How long a promotion waits for the end of a receiver. One that has lost its source ends after a minute.
 const RECEIVER_TIME_MAX: Duration = Duration::from_secs(75);
@@ -117,7 +118,7 @@ pub(super) fn is_replica(client: &Client, fs: &str) -> Outcome<bool> {
 /// Waits until no receiver works in a directory.
 pub(super) fn until_unlocked(dir: &Path) -> Outcome<()> {
     let (Ok(own), began) = (std::fs::File::open(dir.join(OWN_DIRECTORY)), Instant::now()) else { return Ok(()) };
-    while own.try_lock().is_err() {
+    while rustix::fs::flock(&own, FlockOperation::NonBlockingLockExclusive).is_err() {
         if began.elapsed() > RECEIVER_TIME_MAX {
             bail!("a receiver hangs in {}; 'pulsar locks' names it. End it, and repeat this command", dir.display());
         }
