@@ -59,8 +59,8 @@ pulsar replicate add dev "ssh://c$PWD/small" --every 1h --ssh "$PWD/narrow"
 pulsar replicate run dev "ssh://c$PWD/small" | grep 'incomplete.*too large'
 test -e small/link; test ! -e small/hole
 has_gaps() {
-    if pulsar replicate status >said; then exit 1; fi; grep 'lacks files' said; grep 'incomplete as of' said
-    (pulsar status || true) | grep 'lacks files'; pulsar receive small --state 2>&1 | grep 'lacks files'
+    if pulsar replicate status >said; then exit 1; fi; grep 'lacks [1-9] file' said; grep 'incomplete as of' said
+    (pulsar status || true) | grep 'lacks [1-9] file'; pulsar receive small --state 2>&1 | grep 'lacks files'
 }
 has_gaps; echo 'exit 1' >narrow; pulsar replicate add dev "ssh://c$PWD/small"; has_gaps
 refused 'cannot copy' pulsar replicate run dev "ssh://c$PWD/small"; has_gaps
