@@ -286,7 +286,7 @@ async fn a_target_refuses_streams_that_misfit() {
     let next = stream(Some(&a), &b).await;
     refuses(next[..next.len() - 1].to_vec(), "cut off");
     refuses(stream(Some(&a), &c).await, "FS@s2 --from s1 --resume 1");
-    room.restore(&stream(Some(&b), &a).await);
+    Target::open(&room.copy(), NO_SYNC).unwrap().forget_stream().unwrap();
     assert_eq!(TargetState::of(&room.copy()).unwrap().partial(), None);
     let _other = Target::open(&room.copy(), NO_SYNC).unwrap();
     refuses(next, "another stream");
