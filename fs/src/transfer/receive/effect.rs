@@ -47,6 +47,7 @@ const OF_ONE_FILE: [Errno; 18] = [
     Errno::NOTEMPTY,
     Errno::OVERFLOW,
 ];
+const NAMES_CHANGED: &str = "somebody has changed its names";
 /// The beginning of a name that cannot leave its directory quota, and so is moved aside within its directory.
 pub(super) const ASIDE_PREFIX: &str = ".pulsar-receive.aside";
 
@@ -100,6 +101,19 @@ pub(super) fn inode_in(dir: &OwnedFd, name: &[u8]) -> io::Result<OwnedFd> {
 
 fn stat_of(dir: &OwnedFd, name: &[u8]) -> Option<Stat> {
     fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).ok()
+}
+
+fn is_as_it_was(stat: &Stat, was: &Was) -> bool {
+    is_kind(stat, was.kind)
+        && match (was.kind, was.stamp) {
+            (FileKind::File, Some((size, time))) => stat.st_size as u64 == size && has_time(stat, time),
+            (FileKind::Directory, Some((_, time))) => has_time(stat, time),
+            _ => true,
+        }
+}
+
+fn why_whole(is_there: bool) -> String {
+    if is_there { "somebody has changed it" } else { "it is missing" }.into()
 }
 
 fn rename(from: &OwnedFd, old: &[u8], to: &OwnedFd, new: &[u8]) -> io::Result<()> {
@@ -186,18 +200,32 @@ impl Effects<'_> {
         Ok(None)
     }
 
+    /// The inode of a name, if the copy has it.
+    fn find(&mut self, entry: &Entry) -> Result<Option<(Stat, OwnedFd)>> {
+        match self.dir()?.map(|dir| inode_in(&dir, &entry.name).and_then(|inode| Ok((fs::fstat(&inode)?, inode)))) {
+            Some(Err(error)) => self.refusal("open", &entry.name, error).map(|_| None),
+            found => Ok(found.and_then(io::Result::ok)),
+        }
+    }
+
+    /// Checks an old name again, just before the last step. That step then leaves a changed inode alone, or moves it aside.
+    pub(super) fn judge_again(&mut self, entry: &Entry, was: &Was, fate: Fate) -> Result<()> {
+        match self.find(entry)? {
+            Some((stat, _)) if is_as_it_was(&stat, was) => {}
+            None if fate == Fate::Ends => {}
+            Some((stat, _)) if fate != Fate::Ends && was.kind == FileKind::Directory && is_kind(&stat, was.kind) => {
+                self.lack(entry, NAMES_CHANGED.into(), |lack| lack.is_doubted = true);
+            }
+            found => self.lack(entry, why_whole(found.is_some()), |lack| lack.is_whole = true),
+        }
+        Ok(())
+    }
+
     /// Checks that an old name is what the source says. Returns the fate that it really has. It changes nothing in the copy.
     pub(super) fn judge(&mut self, entry: &Entry, was: Option<&Was>, fate: Fate) -> Result<Fate> {
-        let found = match self.dir()?.map(|dir| inode_in(&dir, &entry.name).and_then(|inode| Ok((fs::fstat(&inode)?, inode)))) {
-            Some(Err(error)) => self.refusal("open", &entry.name, error).map(|_| None)?,
-            found => found.and_then(io::Result::ok),
-        };
+        let found = self.find(entry)?;
         let same = found.as_ref().zip(was).filter(|((stat, _), was)| is_kind(stat, was.kind));
-        let is_unchanged = same.is_some_and(|((stat, _), was)| match (was.kind, was.stamp) {
-            (FileKind::File, Some((size, time))) => stat.st_size as u64 == size && has_time(stat, time),
-            (FileKind::Directory, Some((_, time))) => has_time(stat, time),
-            _ => true,
-        });
+        let is_unchanged = same.is_some_and(|((stat, _), was)| is_as_it_was(stat, was));
         if let Some(((_, inode), Was { rights: Some(rights), .. })) = same
             && self.tally.refused != Refused::default()
         {
@@ -210,13 +238,12 @@ impl Effects<'_> {
             Fate::Ends => _ = self.tally.lacks.remove(&entry.number),
             _ if same.is_some_and(|(_, was)| was.kind == FileKind::Directory) || entry.name.is_empty() => {
                 if !is_unchanged {
-                    self.lack(entry, "somebody has changed its names".into(), |lack| lack.is_doubted = true);
+                    self.lack(entry, NAMES_CHANGED.into(), |lack| lack.is_doubted = true);
                 }
                 return Ok(fate);
             }
             _ if !is_unchanged || self.tally.lacks_whole(entry.number) => {
-                let reason = if found.is_some() { "somebody has changed it" } else { "it is missing" };
-                self.lack(entry, reason.into(), |lack| lack.is_whole = true);
+                self.lack(entry, why_whole(found.is_some()), |lack| lack.is_whole = true);
                 return Ok(otherwise);
             }
             _ => {}
@@ -280,8 +307,8 @@ impl Effects<'_> {
         let done = match fate {
             Fate::Stays => Ok(()),
             Fate::Shares | Fate::Waits => self.let_wait(&dir, entry, fate == Fate::Shares),
-            // This stream should bring the inode anew, but cannot. The copy may have the last good version.
-            Fate::Ends if self.tally.lacks_whole(entry.number) => self.move_aside(&dir, &entry.name),
+            // Somebody has changed the inode, or this stream cannot bring it anew. The copy may have the last good version.
+            Fate::Goes | Fate::Ends if self.tally.lacks_whole(entry.number) => self.move_aside(&dir, &entry.name),
             Fate::Goes | Fate::Ends => remove_all(&dir, &entry.name),
             Fate::Aside => self.move_aside(&dir, &entry.name),
         };

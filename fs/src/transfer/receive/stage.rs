@@ -15,7 +15,7 @@ use super::tree::{self, errno_of, insist, make_directory};
 use super::{Omissions, RUN, ReceiveError, Result, STAGING, Target, cannot};
 use crate::store::directory::check_name;
 use crate::transfer::record::{self, Beginning, Checksum, Decoder, Record, StreamError, Subject};
-use crate::transfer::step::{self, Fate, Header, Lack, Purpose, Step, Way};
+use crate::transfer::step::{self, Fate, Header, Lack, Purpose, Step, Was, Way};
 use rustix::fs::{self, FallocateFlags, Mode, OFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -156,11 +156,16 @@ fn attribute_bytes(facts: &record::Facts) -> u64 {
 fn stage_change(effects: &mut Effects<'_>, [names, contents]: &mut [Log; 2], step: &Step) -> Result<Option<u64>> {
     let Some(entry) = step.entry() else { return Ok(None) };
     match step {
-        Step::Old(_, was, fate) => match effects.judge(entry, was.as_ref(), *fate)? {
-            Fate::Stays => Ok(None),
-            fate @ (Fate::Goes | Fate::Ends) => names.add(&Step::Old(entry.clone(), None, fate)).map(|()| Some(0)),
-            fate => names.add(&Step::Old(entry.clone(), None, fate)).map(|()| Some(NAME_BYTES)),
-        },
+        Step::Old(_, was, wanted) => {
+            let fate = effects.judge(entry, was.as_ref(), *wanted)?;
+            let was = was.as_ref().filter(|_| fate == *wanted).map(|was| Was { rights: None, ..*was });
+            names.add(&Step::Old(entry.clone(), was, fate))?;
+            Ok(match fate {
+                Fate::Stays => None,
+                Fate::Goes | Fate::Ends => Some(0),
+                Fate::Shares | Fate::Waits | Fate::Aside => Some(NAME_BYTES),
+            })
+        }
         Step::Make(_, new, size, _) => {
             effects.make(entry, new, *size, At::Waiting)?;
             names.add(step).map(|()| Some(NAME_BYTES))
@@ -375,6 +380,9 @@ impl Target<'_> {
                 // A write that a file still holds back must precede the position.
                 effects.file = None;
                 (run.logs, run.tally) = ([logs[0].flush()?, logs[1].flush()?], effects.tally.clone());
+                if is_named || matches!(step, Ok(Step::End)) && run.phase == Phase::Staging {
+                    self.judge_again(run)?;
+                }
                 run.phase = if is_named { Phase::Taking } else { run.phase };
                 saved = self.store_run(run)?;
             }
@@ -391,6 +399,21 @@ impl Target<'_> {
                 };
             }
         }
+    }
+
+    /// Checks the old names once more. A stream can take days, and programs may have failed over to the copy during a break.
+    fn judge_again(&self, run: &mut Run) -> Result<()> {
+        let own = self.own()?;
+        let Work { dir, mut effects } = self.work(&own, run)?;
+        let mut log = read_log(&dir, LOGS[0])?;
+        while log.bytes < run.logs[0] {
+            let step = log.step().map_err(damaged)?;
+            if let (false, Step::Old(entry, Some(was), fate)) = (effects.cursor.follow(&step)?, &step) {
+                effects.judge_again(entry, was, *fate)?;
+            }
+        }
+        run.tally = effects.tally;
+        Ok(())
     }
 
     /// Runs one phase of the last step, from its stored offset.

@@ -242,6 +242,38 @@ async fn a_run_notices_foreign_changes() {
     sites.assert_whole("the emptied copy").await;
 }
 
+/// The link breaks, programs fail over to the copy, and then the source returns.
+#[tokio::test]
+async fn changes_during_a_break_survive() {
+    let mut sites = Sites::new().await;
+    sites.f.make_at("d", NewNode::Directory).await;
+    let edited = sites.write("edited", &[1; 9000]).await;
+    sites.write("removed", b"old").await;
+    sites.f.fs.link(edited, sites.f.fs.root(), b"link").await.unwrap();
+    sites.run().await;
+    sites.f.write_at(edited, 0, b"source").await.unwrap();
+    sites.f.unlink(b"removed").await;
+    sites.f.unlink(b"link").await;
+    sites.f.fs.rmdir(&Caller::default(), sites.f.fs.root(), b"d").await.unwrap();
+    let to = sites.f.snap();
+    let stream = sites.stream(&to, Purpose::Stage, 0).await;
+    sites.room.receive(&stream[..stream.len() - 1]).unwrap_err();
+
+    let names = ["edited", "removed", "link", "d/new"];
+    std::fs::remove_file(sites.at("link")).unwrap();
+    names.iter().for_each(|name| std::fs::write(sites.at(name), "foreign").unwrap());
+    let rest = sites.stream(&to, Purpose::Stage, sites.state().partial().unwrap().position).await;
+    sites.room.receive(&rest).unwrap();
+    sites.last = Some(to);
+    sites.run().await;
+    let kept = |name| {
+        let streams = sites.at(".pulsar-receive/aside").read_dir().into_iter().flatten();
+        streams.flat_map(|stream| std::fs::read_to_string(stream.unwrap().path().join(name))).collect::<String>()
+    };
+    assert_eq!(names.map(kept), ["foreign"; 4]);
+    sites.assert_whole("the continued stream").await;
+}
+
 /// One byte has rotted in a file with the right size and time. The copy has no state, as after `rsync`.
 #[tokio::test]
 async fn an_adoption_sends_only_what_differs() {
