@@ -14,6 +14,7 @@ use crate::commands::Commands;
 use crate::settings::Settings;
 use cluster::config::{Level, Origin, Replica, ReplicaOptions, Role, SiteCommand, SnapshotCommand};
 use fs::transfer::Exclusions;
+use fs::transfer::record::Path;
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::events::Kind;
 use node::report::size::duration;
@@ -100,6 +101,12 @@ impl Route {
     }
 }
 
+/// The directory that a replication copies.
+pub(super) fn dir_of(options: &ReplicaOptions) -> Path {
+    let names = options.dir.iter().flat_map(|dir| dir.split('/')).filter(|name| !name.is_empty());
+    names.fold(Path::default(), |above, name| above.join(name.as_bytes()))
+}
+
 fn usage(text: impl Into<String>) -> Failure {
     Failure::new(text).code(EXIT_USAGE)
 }
@@ -162,14 +169,17 @@ impl Commands {
     }
 
     /// Makes sure that a target can take the copy. Returns whether this replica must be promoted for that.
-    async fn try_target(fs: &Opened, link: &Link, start: Start, meter: &Meter) -> Outcome<bool> {
+    async fn try_target(fs: &Opened, link: &Link, dir: &Path, start: Start, meter: &Meter) -> Outcome<bool> {
         meter.set("asking the target", 0, 0);
-        let report = link.state().await?;
-        fs.judge(&report, |pair| pair.check_place(start != Start::Plain))?;
+        let mut report = link.state().await?;
+        let misfit = fs.forget_misfits(&mut report, dir).await?;
+        let advise = |why: String| Vec::from_iter([why].into_iter().chain(misfit.clone())).join(". ");
+        fs.judge(&report, |pair| pair.check_place(start != Start::Plain).map_err(advise))?;
         if start != Start::Reverse {
             return fs.judge(&report, |pair| pair.check_role().and_then(|()| pair.turns_by_itself()));
         }
-        let is_replica = fs.judge(&report, |pair| pair.check_reversal().map(|()| pair.role() == Some(Role::Replica)))?;
+        let is_replica =
+            fs.judge(&report, |pair| pair.check_reversal().map_err(advise).map(|()| pair.role() == Some(Role::Replica)))?;
         meter.set("making the target a replica", 0, 0);
         let report = if is_replica { report } else { link.demote().await? };
         fs.judge(&report, |pair| pair.check_hand_over().map(|()| pair.own.sites.is_read_only()))
@@ -241,7 +251,7 @@ impl Commands {
         if !is_plain {
             self.node.require(Level::HOLDS).await?;
         }
-        match Box::pin(Self::try_target(fs, &link, wish.start, meter)).await {
+        match Box::pin(Self::try_target(fs, &link, &dir_of(&options), wish.start, meter)).await {
             Ok(false) => {}
             Ok(true) => notes.push(link.promote(name).await?),
             // An administrator must be able to change the interval while the link is down.

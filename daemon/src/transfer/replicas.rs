@@ -4,7 +4,7 @@
 //! - A token keeps two runs for one target apart, on all nodes.
 //! - A due run that fails or cannot start leaves its reason in the configuration, and an event.
 
-use super::orders::DAY_S;
+use super::orders::{DAY_S, dir_of};
 use super::run::{Receipt, RunOptions, Runner, Urge};
 use super::{Meter, Opened, now};
 use crate::commands::Commands;
@@ -12,7 +12,6 @@ use crate::settings::Settings;
 use cluster::FsId;
 use cluster::config::{Config, Lacks, Level, Replica, ReplicaOptions, SiteCommand, SnapshotCommand, TimeOfDay};
 use fs::transfer::Exclusions;
-use fs::transfer::record::Path;
 use node::Node;
 use node::failure::{Context, Failure, Outcome, bail};
 use node::report::events::Kind;
@@ -127,9 +126,7 @@ impl Commands {
             _ if is_own => bail!("the state directory of {node} has lost the order; repeat 'pulsar replicate add' there"),
             _ => bail!("{node} runs the replication to {target}; run it there, or repeat 'pulsar replicate add' here"),
         }
-        let ReplicaOptions { dir, exclude, in_place, rate, .. } = options;
-        let names = dir.iter().flat_map(|dir| dir.split('/')).filter(|name| !name.is_empty());
-        let dir = names.fold(Path::default(), |above, name| above.join(name.as_bytes()));
+        let (dir, ReplicaOptions { exclude, in_place, rate, .. }) = (dir_of(&options), options);
         let options = RunOptions { dir, exclude: Exclusions::new(&exclude).map_err(Failure::new)?, in_place };
         Ok(Runner { fs, target, link, rate, replica, urge, options, meter })
     }

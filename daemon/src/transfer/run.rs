@@ -79,7 +79,7 @@ fn plan(own: &Snapshots, target: &TargetReport, has_run: bool, force: bool) -> O
     }
     // A snapshot that has come from the target is common too. That is so after a fail-over, and after the way back.
     let is_common = |snapshot: &&Snapshot| {
-        let has_come = matches!(&snapshot.title.origin, Origin::Received { dir, .. } if dir == "/");
+        let has_come = matches!(snapshot.title.origin, Origin::Received { .. });
         target.current.iter().chain(target.snapshots.iter().filter(|_| has_come)).any(|id| is(snapshot, id))
     };
     match (own.shown().rev().find(is_common), &target.current) {
@@ -134,9 +134,14 @@ pub(super) struct Runner<'a> {
 }
 
 impl Runner<'_> {
+    /// Keeps only those snapshots of a report on which this replication can build.
+    async fn accept(&self, mut report: TargetReport) -> Outcome<TargetReport> {
+        Box::pin(self.fs.forget_misfits(&mut report, &self.options.dir)).await.map(|_| report)
+    }
+
     async fn begin(&self) -> Outcome<Course> {
         self.meter.set("asking the target", 0, 0);
-        let report = self.link.state().await?;
+        let report = self.accept(self.link.state().await?).await?;
         self.fs.judge(&report, |pair| pair.check_role())?;
         Ok(Course { run: Run::default(), report, warnings: Vec::new() })
     }
@@ -183,7 +188,7 @@ impl Runner<'_> {
         let (bytes, printed) = Box::pin(converse(receiver, END_TIME_MAX, feed)).await?;
         (course.run.bytes, course.run.seconds) = (course.run.bytes + bytes, course.run.seconds + began.elapsed().as_secs());
         course.warnings.extend(Some(printed.warnings).filter(|text| !text.is_empty()));
-        read_report(&printed.output).map(|report| course.report = report)
+        self.accept(read_report(&printed.output)?).await.map(|report| course.report = report)
     }
 
     /// Sends changes, and records them as a further part of a run.
@@ -251,7 +256,7 @@ impl Runner<'_> {
     async fn end_partial(&self, course: &mut Course) -> Outcome<()> {
         let Some(partial) = course.report.partial.clone() else { return Ok(()) };
         if reads_steps(&course.report) && gives_up(&self.fs.snapshots(), &partial, self.urge) {
-            return self.link.drop_partial().await.map(|report| course.report = report);
+            return self.accept(self.link.drop_partial().await?).await.map(|report| course.report = report);
         }
         if let Plan::Resume(from, to, position) = self.plan(&course.report)? {
             let stream = self.stream(&course.report, from, to, self.wants(&course.report).await?.lacks);

@@ -3,15 +3,21 @@
 use super::source::version;
 use super::{Meter, Opened};
 use cluster::config::{Origin, Role, Snapshot, SnapshotCommand};
+use cluster::ids::hex;
+use fs::FsError;
 use fs::ops::LOST_AND_FOUND;
-use fs::transfer::Scope;
+use fs::transfer::receive::{STATE, TargetState};
 use fs::transfer::record::{Path, Subject};
-use node::failure::{Outcome, bail};
+use fs::transfer::{OWN_DIRECTORY, Scope};
+use node::failure::{Context, Outcome, bail};
 use node::report::names::show_path;
-use node::report::transfer::SnapshotId;
+use node::report::transfer::{SnapshotId, TargetReport};
 
 /// The number of a replication's snapshots that a target keeps. Programs may still read the one before the last.
 const REPLICAS_KEPT: usize = 2;
+/// The size limit of a receiver's state, and the size of one read.
+const STATE_BYTES_MAX: u64 = 1 << 30;
+const READ_BYTES: u32 = 1 << 20;
 
 /// Whether a stream into this directory has brought the snapshot. `None` if no stream has brought it.
 fn has_arrived_in(snapshot: &Snapshot, wanted: &Path) -> Option<bool> {
@@ -23,6 +29,51 @@ impl Opened {
     pub(super) fn bases(&self, dir: &Path) -> Vec<SnapshotId> {
         let all = self.snapshots();
         all.shown().rev().filter(|own| has_arrived_in(own, dir) != Some(false)).map(|own| (&version(own)).into()).collect()
+    }
+
+    /// The directory of its source that a received snapshot has in one of its own. The receiver's state in the snapshot tells.
+    async fn carried_by(&self, snapshot: &Snapshot, dir: &Path) -> Outcome<Path> {
+        let (view, path) = (self.fs.as_of(snapshot), dir.join(OWN_DIRECTORY.as_bytes()).join(STATE.as_bytes()));
+        let read = async {
+            let (file, mut text) = (view.lookup_path(&path.0).await?, Vec::new());
+            for at in (0..file.size.min(STATE_BYTES_MAX)).step_by(READ_BYTES as usize) {
+                text.extend_from_slice(&view.read_unnoticed(file.ino, at, READ_BYTES).await?.contiguous());
+            }
+            Ok::<_, FsError>(serde_json::from_slice::<TargetState>(&text).unwrap_or_default())
+        };
+        let state = match read.await {
+            Err(FsError::NotFound) => TargetState::default(),
+            state => state.context(|| format!("cannot read {} in {}", show_path(&path.0), snapshot.title.name))?,
+        };
+        Ok(state.partial().map_or(state.source, |partial| partial.subject.dir))
+    }
+
+    /// Forgets those of a target's snapshots that have arrived here, but pair other directories than this one and the target.
+    /// A stream that builds on them would change the wrong files. Returns a sentence about the newest of them.
+    pub(super) async fn forget_misfits(&self, report: &mut TargetReport, dir: &Path) -> Outcome<Option<String>> {
+        let (all, mut said) = (self.snapshots(), None);
+        for own in all.shown().rev() {
+            let uuid = hex(&own.title.uuid);
+            if report.current.as_ref().is_some_and(|current| current.uuid == uuid) {
+                break;
+            }
+            let Origin::Received { dir: here, .. } = &own.title.origin else { continue };
+            if report.snapshots.iter().all(|id| id.uuid != uuid) {
+                continue;
+            }
+            let why = if has_arrived_in(own, dir) == Some(true) {
+                let carried = show_path(&self.carried_by(own, dir).await?.0);
+                if report.place.as_ref().and_then(|place| place.dir.as_ref()).is_none_or(|there| *there == carried) {
+                    continue;
+                }
+                format!("This is a copy of its directory {carried}, so the way back needs that as the target")
+            } else {
+                format!("Its copy lies in {here} here, so the way back needs that as --dir")
+            };
+            report.snapshots.retain(|id| id.uuid != uuid);
+            said.get_or_insert(why);
+        }
+        Ok(said)
     }
 
     /// Whether a snapshot equals the last one that a replica has received before it. That holds in all other file systems.

@@ -38,7 +38,8 @@ pub use effect::Tally;
 pub use facts::Refused;
 pub use tree::Omissions;
 
-const STATE: &str = "state.json";
+/// The file in the receiver's own directory that has the [`TargetState`].
+pub const STATE: &str = "state.json";
 const DRAFT: &str = "state.new";
 /// The staging directory of a stream of version 1.
 const STAGING: &str = "staging";

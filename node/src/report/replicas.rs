@@ -134,6 +134,8 @@ pub struct PlaceReport {
     pub is_restricted: bool,
     /// Whether the directory is the root of a file system of Pulsar.
     pub is_root: bool,
+    /// Its path within such a file system.
+    pub dir: Option<String>,
     /// The file system, if it is one of Pulsar.
     pub site: Option<SiteReport>,
 }

@@ -111,6 +111,11 @@ impl Site {
         self.scope == Scope::default()
     }
 
+    /// Its path within the file system.
+    pub(super) fn dir(&self) -> String {
+        show_path(&self.scope.dir.0)
+    }
+
     /// Makes the changes through a mount durable. Many kernels do not pass `syncfs` on.
     pub(super) fn sync(&self, root: &OwnedFd) -> std::io::Result<()> {
         rustix::fs::syncfs(root)?;

@@ -86,6 +86,7 @@ pub(super) fn describe(place: &Place, args: &ReceiveArgs) -> Outcome<PlaceReport
     let nearest = if exists { dir } else { above };
     let site = if nearest.exists() { Site::of(place, nearest)? } else { None };
     let is_root = exists && site.as_ref().is_some_and(Site::is_root);
+    let inner = site.as_ref().filter(|_| exists).map(Site::dir);
     let site = match site.map(|site| ask_role(&site.client, &site.fs, RoleOrder::Describe, None)).transpose()?.flatten() {
         Some(Answer::Transfer(TransferReport::Site(site))) => Some(site),
         _ => None,
@@ -98,7 +99,14 @@ pub(super) fn describe(place: &Place, args: &ReceiveArgs) -> Outcome<PlaceReport
         Ok(()) => None,
     };
     let obstacle = obstacle.map(|why| format!("cannot write in {}: {why}", show_name(nearest.as_os_str().as_bytes())));
-    Ok(PlaceReport { is_empty: !exists || is_empty(dir), obstacle, is_restricted: args.login.restrict, is_root, site })
+    Ok(PlaceReport {
+        is_empty: !exists || is_empty(dir),
+        obstacle,
+        is_restricted: args.login.restrict,
+        is_root,
+        dir: inner,
+        site,
+    })
 }
 
 /// Makes a replica writable as it is. Returns a sentence about that, unless the file system is no replica.

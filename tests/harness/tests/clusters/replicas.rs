@@ -67,6 +67,23 @@ pulsar replicate run copy; pulsar replicate remove copy "$back"; pulsar replicat
 echo 6 >n1/file; pulsar replicate run dev; grep 6 copy/file; pulsar replicate status
 "#;
 
+/// The copy stands for one directory of the source, and then the whole source for one directory of the copy.
+const PARTS: &str = r#"
+mkdir n1/part; echo 1 >n1/part/file; echo other >n1/other
+pulsar replicate add dev "$there" --dir /part --every 1h --ssh "$PWD/ssh"; pulsar replicate run dev
+pulsar replicate promote copy; echo 2 >copy/file
+refused 'in common' pulsar replicate reverse copy "$back" --ssh "$PWD/ssh"
+echo more >>n1/other; pulsar replicate remove dev "$there"
+pulsar replicate add copy "$back/part" --every 1h --ssh "$PWD/ssh"; pulsar replicate run copy "$back/part" --force
+grep 2 n1/part/file; grep more n1/other; pulsar replicate remove copy "$back/part"
+
+pulsar replicate add dev "$there/sub" --every 1h --ssh "$PWD/ssh"; pulsar replicate run dev; pulsar replicate remove dev "$there/sub"
+echo 3 >copy/sub/other
+refused 'not empty' pulsar replicate add copy "$back" --ssh "$PWD/ssh"
+pulsar replicate add copy "$back" --dir /sub --every 1h --ssh "$PWD/ssh"; pulsar replicate run copy "$back" --force
+grep 3 n1/other; grep 2 n1/part/file
+"#;
+
 fn script(nodes: usize, script: &str) {
     let cluster = RealCluster::up(&Options { nodes, ..Options::default() });
     let (program, config) = (cluster.program().display(), cluster.config(1));
@@ -92,6 +109,12 @@ fn a_replica_keeps_its_history() {
 #[ignore = "long: has many runs"]
 fn the_direction_turns_both_ways() {
     script(1, BOTH_WAYS);
+}
+
+#[test]
+#[ignore = "long: has many runs"]
+fn a_part_returns_to_its_directory() {
+    script(1, PARTS);
 }
 
 #[test]
