@@ -128,7 +128,13 @@ mod tests {
     }
 
     fn target(role: Option<Role>, snapshots: &[u8], in_this_role: &[u8], sent: &[u8]) -> TargetReport {
-        let site = SiteReport { uuid: hex(&[8; 16]), role, in_this_role: uuids(in_this_role), sent: uuids(sent) };
+        let site = SiteReport {
+            uuid: hex(&[8; 16]),
+            role,
+            in_this_role: uuids(in_this_role),
+            sent: uuids(sent),
+            ..SiteReport::default()
+        };
         TargetReport {
             snapshots: uuids(snapshots).into_iter().map(|uuid| SnapshotId { name: String::new(), uuid }).collect(),
             place: Some(PlaceReport { is_root: true, site: Some(site), ..PlaceReport::default() }),

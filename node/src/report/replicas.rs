@@ -152,6 +152,8 @@ pub struct SiteReport {
     pub in_this_role: Vec<String>,
     /// The snapshots that its own replications need.
     pub sent: Vec<String>,
+    /// Whether it is a replica, and has got its last whole state as one.
+    pub has_received_in_this_role: bool,
 }
 
 impl SiteReport {
@@ -164,6 +166,7 @@ impl SiteReport {
             role: all.sites.role,
             in_this_role: all.in_this_role().map(identity).collect(),
             sent: all.shown().filter(|snapshot| all.holder(snapshot).is_some()).map(identity).collect(),
+            has_received_in_this_role: all.last_whole().is_some_and(|whole| whole.number > all.sites.since),
         }
     }
 }

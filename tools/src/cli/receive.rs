@@ -293,7 +293,8 @@ fn receive(place: &Place, args @ ReceiveArgs { dir, force, in_place, .. }: &Rece
 }
 
 /// Finishes a stream that has arrived, or drops a partial one. A directory on Pulsar then returns to its last snapshot.
-fn drop_partial(site: Option<&Site>, target: &mut Target<'_>) -> Outcome<()> {
+/// A snapshot keeps what that undoes, unless only the stream has written. That one would keep a full target full.
+fn drop_partial(site: Option<&Site>, target: &mut Target<'_>, only_streams_wrote: bool) -> Outcome<()> {
     if let Err(why) = complete(site, target) {
         eprintln!("warning: the last step of the stream fails, so it is dropped: {why}");
     }
@@ -303,8 +304,10 @@ fn drop_partial(site: Option<&Site>, target: &mut Target<'_>) -> Outcome<()> {
     let (Some(site), Some(current), true) = (site, target.state.current.clone(), target.state.is_torn) else { return Ok(()) };
     let (wanted, source) = (SnapshotId::from(&current), target.state.source.clone());
     if let Some(base) = site.bases()?.iter().find(|base| base.uuid == wanted.uuid) {
-        // Only the stream has written in a replica. A snapshot of that would keep a full target full.
-        site.restore(&base.name, !super::role::is_replica(&site.client, &site.fs)?)?;
+        let saved = site.restore(&base.name, !only_streams_wrote)?;
+        if !only_streams_wrote {
+            eprintln!("the snapshot {saved} keeps the changes that were undone");
+        }
         target.finish(&current, &source).map_err(explain)?;
     }
     Ok(())
@@ -321,10 +324,10 @@ pub(super) fn forget_partial(place: &Place, dir: &Path) -> Outcome<()> {
 
 /// Brings a directory to its last whole state, without a link: it finishes a stream that has arrived, or drops a partial one.
 /// The report has `partial` or `is_torn` if no such state is left. A part of the first stream stays, because nothing else is there.
-pub(super) fn settle(place: &Place, dir: &Path) -> Outcome<TargetReport> {
+pub(super) fn settle(place: &Place, dir: &Path, only_streams_wrote: bool) -> Outcome<TargetReport> {
     let state = state_of(dir)?;
     if state.current.is_some() && (state.partial().is_some() || state.is_torn) {
-        with_target(place, dir, drop_partial)?;
+        with_target(place, dir, |site, target| drop_partial(site, target, only_streams_wrote))?;
     } else if state.has_arrived() {
         with_target(place, dir, complete)?;
     }
@@ -347,7 +350,11 @@ pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
             say!("{} has {name}, after a stream of {}", dir.display(), human(bytes));
         }
     } else if args.drop && (before.partial().is_some() || before.is_torn) {
-        let dropped = admit().and_then(|()| with_target(place, dir, drop_partial));
+        let work = |site: Option<&Site>, target: &mut Target<'_>| {
+            let only_streams_wrote = site.map(|site| super::role::only_streams_wrote(&site.client, &site.fs)).transpose()?;
+            drop_partial(site, target, only_streams_wrote.unwrap_or_default())
+        };
+        let dropped = admit().and_then(|()| with_target(place, dir, work));
         dropped.context(|| format!("cannot drop the stream in {}", dir.display()))?;
     } else if before.has_arrived()
         && let Err(why) = admit().and_then(|()| with_target(place, dir, complete))

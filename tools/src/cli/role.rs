@@ -123,6 +123,12 @@ pub(super) fn is_replica(client: &Client, fs: &str) -> Outcome<bool> {
     Ok(matches!(answer, Some(Answer::Transfer(TransferReport::Site(site))) if site.role.is_some_and(|role| role.is_read_only())))
 }
 
+/// Whether a file system has been a replica ever since its last whole state. Otherwise it may have what programs wrote.
+pub(super) fn only_streams_wrote(client: &Client, fs: &str) -> Outcome<bool> {
+    let answer = ask_role(client, fs, RoleOrder::Describe, None)?;
+    Ok(matches!(answer, Some(Answer::Transfer(TransferReport::Site(site))) if site.has_received_in_this_role))
+}
+
 /// Waits until no receiver works in a directory.
 pub(super) fn until_unlocked(dir: &Path) -> Outcome<()> {
     let (Ok(own), began) = (std::fs::File::open(dir.join(OWN_DIRECTORY)), Instant::now()) else { return Ok(()) };
@@ -142,11 +148,12 @@ pub(super) fn promote(place: &Place, fs: &str) -> Outcome<String> {
     else {
         bail!("a promotion needs a mount of {fs} without 'ro' on this node; run 'pulsar mount {fs} DIR' first");
     };
+    let only_streams_wrote = only_streams_wrote(&client, fs)?;
     let Some(_admission) = apply(&client, fs, RoleOrder::BeginPromotion)? else {
         bail!("pulsard is too old to know replicas; run 'pulsar restart'");
     };
     until_unlocked(&dir)?;
-    let report = settle(place, &dir).context(|| format!("{fs} refuses its source, but stays read-only"))?;
+    let report = settle(place, &dir, only_streams_wrote).context(|| format!("{fs} refuses its source, but stays read-only"))?;
     let promoted = ask_text(&client, Order::Role { fs: fs.into(), order: RoleOrder::Promote })?;
     Ok(match report.current {
         _ if report.partial.is_some() || report.is_torn => format!("{promoted}\nwarning: it has only a part of its last stream"),

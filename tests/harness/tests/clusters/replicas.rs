@@ -84,6 +84,15 @@ pulsar replicate add copy "$back" --dir /sub --every 1h --ssh "$PWD/ssh"; pulsar
 grep 3 n1/other; grep 2 n1/part/file
 "#;
 
+/// Programs write into a copy without a role, after a stream in place has broken.
+const LATE_PROMOTION: &str = r#"
+echo 1 >n1/file; pulsar snapshot create dev one; pulsar send dev@one | pulsar receive copy
+seq 100000 >n1/file; pulsar snapshot create dev two; pulsar send dev@two --from one >stream
+head -c 100000 stream | refused 'cut off' pulsar receive copy --in-place
+echo order >copy/new; pulsar replicate promote copy
+grep -x 1 copy/file; grep order copy/.snapshots/before-restore-*/new
+"#;
+
 fn script(nodes: usize, script: &str) {
     let cluster = RealCluster::up(&Options { nodes, ..Options::default() });
     let (program, config) = (cluster.program().display(), cluster.config(1));
@@ -115,6 +124,12 @@ fn the_direction_turns_both_ways() {
 #[ignore = "long: has many runs"]
 fn a_part_returns_to_its_directory() {
     script(1, PARTS);
+}
+
+#[test]
+#[ignore = "long: has several streams"]
+fn a_promotion_keeps_foreign_changes() {
+    script(1, LATE_PROMOTION);
 }
 
 #[test]
