@@ -194,6 +194,8 @@ impl Runner<'_> {
     /// Sends changes, and records them as a further part of a run.
     async fn deliver(&self, course: &mut Course, stream: &Stream) -> Outcome<()> {
         self.send(course, stream).await?;
+        // The status must not call the copy whole while it waits for a further stream.
+        self.fs.record_flaws(self.target, &course.report.flaws).await?;
         course.run.as_of = stream.to.title.taken;
         let (target, run) = (self.target.into(), course.run);
         let ran = if course.report.has_gaps {

@@ -93,6 +93,14 @@ echo order >copy/new; pulsar replicate promote copy
 grep -x 1 copy/file; grep order copy/.snapshots/before-restore-*/new
 "#;
 
+/// The first stream of a run finds a file missing. The status counts while the run asks for the list.
+const BETWEEN_STREAMS: &str = r#"
+sed -i "2i case \"\$*\" in *--lacks*) '$program' --config '$PULSAR_CONFIG' replicate status >'$PWD/between';; esac" ssh
+echo 1 >n1/file; pulsar replicate add dev "b:$PWD/plain" --every 1h --ssh "$PWD/ssh"; pulsar replicate run dev
+echo foreign >plain/file; echo 2 >>n1/file; pulsar replicate run dev
+grep degraded between; pulsar replicate status | grep whole
+"#;
+
 fn script(nodes: usize, script: &str) {
     let cluster = RealCluster::up(&Options { nodes, ..Options::default() });
     let (program, config) = (cluster.program().display(), cluster.config(1));
@@ -130,6 +138,12 @@ fn a_part_returns_to_its_directory() {
 #[ignore = "long: has several streams"]
 fn a_promotion_keeps_foreign_changes() {
     script(1, LATE_PROMOTION);
+}
+
+#[test]
+#[ignore = "long: has several runs"]
+fn the_status_follows_each_stream() {
+    script(1, BETWEEN_STREAMS);
 }
 
 #[test]
