@@ -5,6 +5,7 @@ use super::restore::{Site, warn_of};
 use crate::show::json;
 use clap::Args;
 use fs::ops::LOST_AND_FOUND;
+use fs::transfer::OWN_DIRECTORY;
 use fs::transfer::receive::{ReceiveError, Target, TargetState};
 use fs::transfer::record::{Beginning, Decoder, Record, Subject, VERSIONS};
 use fs::transfer::step::{Note, Purpose, Step, Wants};
@@ -17,6 +18,7 @@ use node::report::transfer::{DifferenceLine, FlawedFile, Flaws, PartialStream, S
 use std::cell::Cell;
 use std::io::{self, BufReader, IsTerminal, Read};
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -315,7 +317,9 @@ fn drop_partial(site: Option<&Site>, target: &mut Target<'_>, only_streams_wrote
 
 /// Keeps a source from continuing its stream in a directory that a restore is about to change.
 pub(super) fn forget_partial(place: &Place, dir: &Path) -> Outcome<()> {
-    if !TargetState::of(dir).is_ok_and(|state| state.partial().is_some() || state.is_torn) {
+    // Any user can make such a directory, and must not stop a restore with it.
+    let is_own = dir.join(OWN_DIRECTORY).symlink_metadata().is_ok_and(|own| own.uid() == rustix::process::geteuid().as_raw());
+    if !is_own || !TargetState::of(dir).is_ok_and(|state| state.partial().is_some() || state.is_torn) {
         return Ok(());
     }
     with_target(place, dir, |_, target| target.forget_stream().map_err(explain))

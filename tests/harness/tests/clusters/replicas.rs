@@ -101,6 +101,13 @@ echo foreign >plain/file; echo 2 >>n1/file; pulsar replicate run dev
 grep degraded between; pulsar replicate status | grep whole
 "#;
 
+/// A user has the part of a stream in their directory.
+const USERS_COPY: &str = r#"
+echo 1 >n1/file; pulsar snapshot create dev one; mkdir copy/home; echo old >copy/home/file; pulsar snapshot create copy old
+rm copy/home/file; pulsar send dev@one | head -c -1 | refused 'cut off' pulsar receive copy/home; chown -R 4321 copy/home
+pulsar snapshot restore copy old /home; grep old copy/home/file
+"#;
+
 fn script(nodes: usize, script: &str) {
     let cluster = RealCluster::up(&Options { nodes, ..Options::default() });
     let (program, config) = (cluster.program().display(), cluster.config(1));
@@ -144,6 +151,12 @@ fn a_promotion_keeps_foreign_changes() {
 #[ignore = "long: has several runs"]
 fn the_status_follows_each_stream() {
     script(1, BETWEEN_STREAMS);
+}
+
+#[test]
+#[ignore = "long: has a second file system"]
+fn no_users_receiver_stops_a_restore() {
+    script(1, USERS_COPY);
 }
 
 #[test]
