@@ -286,11 +286,13 @@ impl Effects<'_> {
     fn let_wait(&self, dir: &OwnedFd, entry: &Entry, keeps_name: bool) -> io::Result<()> {
         let step = |to: &OwnedFd, new: String| {
             let name = &entry.name[..];
-            // No step sets the flags of the directory in which it waits, so these must stay.
-            insist(&[(dir, name)], || match keeps_name {
-                true => done_if(Errno::EXIST, fs::linkat(dir, name, to, &new, AtFlags::empty())),
-                false => done_if(Errno::NOENT, fs::renameat(dir, name, to, &new)),
-            })
+            // No step sets the flags of a directory whose names stay, or of the one in which the inode waits. So these must stay.
+            if keeps_name {
+                let link = || done_if(Errno::EXIST, fs::linkat(dir, name, to, &new, AtFlags::empty()));
+                insist(&[(&inode_in(dir, name)?, b"")], link)
+            } else {
+                insist(&[(dir, name)], || done_if(Errno::NOENT, fs::renameat(dir, name, to, &new)))
+            }
         };
         match step(&self.cursor.waiting, entry.number.to_string()) {
             Err(Errno::XDEV) => {}

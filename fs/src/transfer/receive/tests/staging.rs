@@ -274,6 +274,21 @@ async fn changes_during_a_break_survive() {
     sites.assert_whole("the continued stream").await;
 }
 
+#[tokio::test]
+async fn a_new_link_unlocks_no_directory() {
+    let mut sites = Sites::new().await;
+    let (dir, file) = (sites.f.make_at("d", NewNode::Directory).await, sites.write("d/f", b"text").await);
+    let locked = Flags { is_immutable: sites.room.rights().flags, is_append_only: false };
+    for ino in [dir, file] {
+        sites.f.fs.set_flags(ino, locked).await.unwrap();
+    }
+    sites.run().await;
+    sites.f.fs.set_flags(file, Flags::default()).await.unwrap();
+    sites.f.fs.link(file, sites.f.fs.root(), b"link").await.unwrap();
+    sites.run().await;
+    sites.assert_whole("the further name").await;
+}
+
 /// One byte has rotted in a file with the right size and time. The copy has no state, as after `rsync`.
 #[tokio::test]
 async fn an_adoption_sends_only_what_differs() {
