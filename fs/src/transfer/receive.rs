@@ -462,6 +462,9 @@ impl<'a> Target<'a> {
         let state = &mut self.state;
         match state.run.take().filter(|run| run.phase == Phase::Done) {
             Some(Run { header, version, tally, .. }) => {
+                if header.subject.from.is_none() {
+                    state.differences = Default::default();
+                }
                 state.numbered_by = if version > 1 { header.source } else { state.numbered_by };
                 let [_, exclude] = header.exclude;
                 (state.tally, state.exclude) = (tally, exclude);

@@ -289,6 +289,16 @@ async fn a_new_link_unlocks_no_directory() {
     sites.assert_whole("the further name").await;
 }
 
+#[tokio::test]
+async fn a_whole_stream_ends_old_differences() {
+    let mut sites = Sites::new().await;
+    sites.write("f", b"text").await;
+    sites.room.receive(&sites.stream(&sites.f.snap(), VERIFY, 0).await).unwrap();
+    assert_ne!(sites.state().differences.0, 0);
+    sites.run().await;
+    assert_eq!(sites.state().differences, Default::default());
+}
+
 /// One byte has rotted in a file with the right size and time. The copy has no state, as after `rsync`.
 #[tokio::test]
 async fn an_adoption_sends_only_what_differs() {
