@@ -62,11 +62,12 @@ impl Opened {
         if !self.fs.disk().has_room(plan.counts.blocks.saturating_sub(spare)).await.context(unknown)? {
             let free = usage.available() + spare;
             let (needed, free, name) = (human(plan.counts.blocks * BLOCK), human(free * BLOCK), &self.name);
-            let save = if order.saves { ", or add --no-save, which gives up the present" } else { "" };
+            let save = if order.saves { "Add --no-save, which gives up the present. Or restore" } else { "Restore" };
             let upgrade = if points_back { "" } else { ". It needs far less once all nodes have this version" };
             bail!(
                 "the restore needs about {needed}, and {name} has {free} free; nothing was changed. \
-                 Delete other snapshots, restore a smaller path{save}{upgrade}"
+                 {save} a smaller path, remove files, or delete snapshots other than {}{upgrade}",
+                order.snapshot
             );
         }
         Ok(plan)

@@ -254,7 +254,7 @@ impl Planner<'_> {
             Some(now) => self.way_of(now).await?,
             None => Way::Copy,
         };
-        let mut cost = 0;
+        let (mut cost, mut differs) = (0, false);
         if way == Way::Copy || now.as_ref().is_some_and(|now| may_have_changed(now, &self.plan.snapshot)) {
             let (then, points_back) = (self.then.clone(), self.plan.means.points_back);
             let model = Model::read(&then, old.ino).await?;
@@ -265,15 +265,18 @@ impl Planner<'_> {
                 None => {}
                 Some(now) => {
                     let steps = contents.steps_for(stored, now, points_back).await?;
-                    if !steps.is_empty() || now.size != model.inode.size || !model.matches(stored, now).await? {
-                        cost = 1 + if is_first { INODE_COST + self.cost_of(&steps) } else { 0 };
+                    differs = !steps.is_empty() || now.size != model.inode.size || !model.matches(stored, now).await?;
+                    // An inode that has changed since the last snapshot has its copy already.
+                    let has_copy = !self.pays_for_overwrites && way == Way::Stay && now.age.history.is_some();
+                    if differs && is_first {
+                        cost = self.cost_of(&steps) + if has_copy { 0 } else { 1 + INODE_COST };
                     }
                 }
             }
         }
         let keeps_record = |now: &Inode| now.age.until.is_some() && now.parents.first().map(|record| Ino(record.dir)) == dir;
         Ok(match way {
-            Way::Stay => (cost > 0).then_some((way, cost)),
+            Way::Stay => differs.then_some((way, cost)),
             Way::Revive if now.as_ref().is_some_and(keeps_record) => Some((way, cost)),
             _ => Some((way, cost.max(INODE_COST))),
         })
@@ -454,7 +457,9 @@ impl FileSystem {
                 }
             }
             planner.list_extras(progress).await?;
-            planner.plan.counts.blocks += planner.returning.min(2 * RETURN_BLOCKS);
+            if pays_for_overwrites {
+                planner.plan.counts.blocks += planner.returning.min(2 * RETURN_BLOCKS);
+            }
             self.require_snapshots(&[snapshot.number, present.number])?;
             Ok(planner.plan)
         })

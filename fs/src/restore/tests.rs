@@ -264,6 +264,25 @@ async fn overwritten_files_return_without_lasting_space() {
     scene.end("").await;
 }
 
+/// A program overwrites files until the snapshot's copies have filled the file system.
+#[tokio::test]
+async fn overwritten_files_return_without_free_space() {
+    let (mut scene, mut files) = (Scene::new(&[600]).await, Vec::new());
+    for number in 0..70 {
+        files.push(scene.file(&format!("{number}"), 4).await);
+    }
+    let snapshot = scene.cut().await;
+    let mut spoiled = 0;
+    while scene.write(files[spoiled], 0..4, 7).await.is_ok() {
+        spoiled += 1;
+    }
+    let plan = scene.plan(snapshot, &Scope::default(), Means { keeps_present: false, ..POINTS_BACK }).await;
+    assert!(plan.counts.modified >= spoiled as u64 && plan.counts.blocks < 4, "{:?} for {spoiled} files", plan.counts);
+    assert_eq!(scene.apply(&plan).await.failures, []);
+    scene.require_as_in(snapshot, "").await;
+    scene.verify("").await;
+}
+
 #[tokio::test]
 async fn changed_files_in_unchanged_directories_return() {
     for top in ["", "outer"] {
