@@ -9,6 +9,7 @@ mod explain;
 mod fsck;
 mod ha;
 mod help;
+mod inner_paths;
 mod install;
 mod kv;
 mod leave;
@@ -252,6 +253,7 @@ enum Command {
     /// Write a snapshot, or its changes since another one, to standard output
     Send(send::SendArgs),
     /// Apply a stream of 'pulsar send' to a directory. It needs no cluster
+    #[command(alias = "recv")]
     Receive(receive::ReceiveArgs),
     /// Run the daemon (same as pulsard)
     #[command(hide = true)]

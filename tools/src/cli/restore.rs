@@ -5,7 +5,7 @@
 use super::cluster::CHANGE;
 use super::leave::confirm;
 use super::send::{ask, ask_text, inner_path};
-use super::{Place, snapshot_names};
+use super::{Place, inner_paths, snapshot_names};
 use crate::show::json;
 use clap::Args;
 use daemon::control::Request;
@@ -17,7 +17,7 @@ use fs::transfer::receive::Omissions;
 use fs::transfer::record::Subject;
 use linux::Device;
 use linux::mounts::Mounted;
-use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
+use node::failure::{Context, Outcome, bail};
 use node::report::answer::Answer;
 use node::report::names::show_path;
 use node::report::size::human;
@@ -42,7 +42,7 @@ pub(super) struct DiffArgs {
     from: Option<String>,
     /// The second snapshot [default: the present]
     to: Option<String>,
-    /// Compare only this directory, as a path from the root of the file system
+    /// Compare only this directory, as a path below the mount point or from the root of the file system
     #[arg(long, value_name = "PATH")]
     dir: Option<PathBuf>,
     /// Print JSON
@@ -59,7 +59,7 @@ pub(super) struct RestoreArgs {
     /// A file or directory, as a path below the mount point or from the root of the file system [default: all]
     path: Option<PathBuf>,
     /// Only show what would change
-    #[arg(long)]
+    #[arg(short = 'n', long)]
     dry_run: bool,
     /// Take no snapshot of the present first. The restore then needs less space, and cannot be undone
     #[arg(long)]
@@ -67,6 +67,9 @@ pub(super) struct RestoreArgs {
     /// Do not ask, and restore a whole file system even while services run there
     #[arg(long, short)]
     yes: bool,
+    /// ZFS needs this to roll back past later snapshots. A restore keeps them
+    #[arg(short = 'r', hide = true)]
+    _past_later: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -203,20 +206,11 @@ fn print(differences: &[DifferenceLine], as_json: bool) -> Outcome<u8> {
 
 pub(super) fn diff(place: &Place, DiffArgs { fs, from, to, dir, json }: DiffArgs) -> Outcome<u8> {
     let (fs, from, to) = snapshot_names::sides(&fs, from, to)?;
-    let site = Site { client: place.client()?, fs, scope: Scope { dir: inner_path(&dir.unwrap_or_default())?, only: None } };
+    let (client, dir) = (place.client()?, dir.unwrap_or_default());
+    let mounts = if dir.is_absolute() { mounts_of(&client)? } else { Vec::new() };
+    let inside = mounts.iter().filter(|mount| mount.name() == fs).find_map(|mount| dir.strip_prefix(&mount.dir).ok());
+    let site = Site { client, fs, scope: Scope { dir: inner_path(inside.unwrap_or(&dir))?, only: None } };
     print(&site.diff((Some(from), to))?, json)
-}
-
-/// The path within a file system with these mount points. A relative one begins in the working directory, so `.` is not the root.
-fn within<'a>(mut mounts: impl Iterator<Item = &'a Path>, path: &Path) -> Outcome<fs::transfer::record::Path> {
-    let full = std::path::absolute(path).context(|| format!("cannot find {}", path.display()))?;
-    match mounts.find_map(|mount| full.strip_prefix(mount).ok()) {
-        None if path.is_relative() => {
-            let text = format!("{} is in no mount of this file system; a path from its root begins with '/'", full.display());
-            Err(Failure::new(text).code(EXIT_USAGE))
-        }
-        inside => inner_path(inside.unwrap_or(path)),
-    }
 }
 
 fn print_result(what: &str, snapshot: &str, report: &RestoreReport) {
@@ -234,13 +228,18 @@ fn print_result(what: &str, snapshot: &str, report: &RestoreReport) {
 }
 
 pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
-    let RestoreArgs { fs, snapshot, path, dry_run, no_save, yes, json: as_json } = args;
+    let RestoreArgs { fs, snapshot, path, dry_run, no_save, yes, json: as_json, .. } = args;
     let (fs, snapshot, path) = snapshot_names::with_path(&fs, snapshot, path)?;
     let (client, path) = (place.client()?, path.unwrap_or_else(|| "/".into()));
     let mounts = Vec::from_iter(mounts_of(&client)?.into_iter().filter(|mount| mount.name() == fs));
-    let path = within(mounts.iter().map(|mount| mount.dir.as_path()), &path)?;
-    let located = ask(&client, Order::Locate { fs: fs.clone(), snapshot: snapshot.clone(), path: path.clone() })?;
-    let scope = expect_answer!(located, Answer::Transfer(TransferReport::Scope(scope)) => scope);
+    let dirs = Vec::from_iter(mounts.iter().map(|mount| mount.dir.as_path()));
+    let locate = |path| {
+        let path = inner_paths::live(path, &snapshot);
+        let located = ask(&client, Order::Locate { fs: fs.clone(), snapshot: snapshot.clone(), path: path.clone() })?;
+        expect_answer!(located, Answer::Transfer(TransferReport::Scope(scope)) => Outcome::Ok((path, scope)))
+    };
+    let linked = || inner_paths::through_link(&dirs, &path);
+    let (path, scope) = locate(inner_paths::within(&dirs, &path)?).or_else(|why| linked().map_or(Err(why), locate))?;
     let site = Site { client, fs, scope };
     if dry_run {
         return print(&site.diff((None, Some(snapshot)))?, as_json);
@@ -272,19 +271,4 @@ pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
         print_result(&format!("{path} of {}", site.fs), &snapshot, &report);
     }
     Ok((report.failed > 0).into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_dot_means_the_working_directory() {
-        let here = std::env::current_dir().unwrap();
-        let find = |mount: &Path, path: &str| within([mount].into_iter(), Path::new(path)).ok();
-        let inner = |path: &Path| inner_path(path).ok();
-        assert_eq!(find(here.parent().unwrap(), "."), inner(Path::new(here.file_name().unwrap())));
-        let mount = here.join("mount");
-        assert_eq!([".", "etc", "/etc"].map(|path| find(&mount, path)), [None, None, inner(Path::new("etc"))]);
-    }
 }

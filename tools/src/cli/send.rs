@@ -27,7 +27,7 @@ pub(super) struct SendArgs {
     #[arg(value_name = "FS@SNAPSHOT", value_parser = source)]
     source: (String, String),
     /// Send only the changes since this snapshot, which the receiver has
-    #[arg(long, value_name = "SNAPSHOT")]
+    #[arg(short = 'i', long, value_name = "SNAPSHOT")]
     from: Option<String>,
     /// Send only this directory, as a path from the root of the file system
     #[arg(long, value_name = "PATH")]

@@ -28,7 +28,7 @@ pub(super) enum SnapshotCommand {
         name: Option<String>,
     },
     /// List the snapshots, with their holds, their expiry, and the space that a deletion would free
-    #[command(visible_alias = "ls")]
+    #[command(visible_alias = "ls", alias = "holds")]
     List {
         /// Name of the file system, or FS@NAME for one snapshot [default: all]
         fs: Option<String>,
@@ -47,6 +47,9 @@ pub(super) enum SnapshotCommand {
         /// Only show what would be deleted, and the space that this would free
         #[arg(short = 'n', long)]
         dry_run: bool,
+        /// ZFS needs this to name what it deletes
+        #[arg(short = 'v', hide = true)]
+        _verbose: bool,
     },
     /// Hold snapshots, so that no schedule, expiry or 'snapshot delete' deletes them
     Hold(HoldArgs),
@@ -107,7 +110,7 @@ pub(super) fn run(place: &Place, command: SnapshotCommand) -> Outcome<u8> {
             (_, names) if names.len() > 1 => return Err(snapshot_names::surplus(&names[1])),
             (fs, mut names) => carry_out(place, fs, SnapshotOrder::Create(names.pop()))?,
         },
-        SnapshotCommand::Delete { which, dry_run } => {
+        SnapshotCommand::Delete { which, dry_run, .. } => {
             let (fs, names) = snapshot_names::some(&which.fs, which.names)?;
             carry_out(place, fs, SnapshotOrder::Delete { names, dry_run })?;
         }
@@ -170,7 +173,7 @@ fn list_all(place: &Place, with_space: bool, as_json: bool) -> Outcome<()> {
             fields
         });
         json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "filesystems": Vec::from_iter(named) }))?;
-    } else {
+    } else if failures.is_empty() || !lists.is_empty() {
         let rows =
             lists.iter().flat_map(|(fs, list)| list.snapshots.iter().map(move |own| row(format!("{fs}@{}", own.name), own)));
         show_rows(rows.collect());

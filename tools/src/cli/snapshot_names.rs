@@ -34,7 +34,11 @@ pub(super) fn some(first: &str, rest: Vec<String>) -> Outcome<(String, Vec<Strin
     if names.is_empty() {
         return Err(missing(&fs));
     }
-    Ok((fs, names.iter().flat_map(|list| list.split(',')).map(|name| name.replace('%', "..")).collect()))
+    let names = Vec::from_iter(names.iter().flat_map(|list| list.split(',')).map(|name| name.replace('%', "..")));
+    if names.iter().any(|name| name == "..") {
+        return Err(usage(format!("a range needs one of its ends; {fs}@..NAME means all snapshots up to NAME")));
+    }
+    Ok((fs, names))
 }
 
 /// The file system and the two sides of a comparison. `None` stands for the present, which ZFS writes as `FS`.
@@ -56,7 +60,9 @@ pub(super) fn with_path(
 ) -> Outcome<(String, String, Option<PathBuf>)> {
     match (split(first), second, third) {
         ((fs, Some(name)), path, None) => Ok((fs, name, path)),
-        ((_, Some(_)), _, Some(third)) => Err(surplus(&third.to_string_lossy())),
+        ((_, Some(_)), _, Some(third)) => {
+            Err(usage(format!("unexpected argument {third:?}; a restore takes one snapshot and one path")))
+        }
         ((fs, None), Some(name), path) => within(&fs, &name.to_string_lossy()).map(|name| (fs, name, path)),
         ((fs, None), None, _) => Err(missing(&fs)),
     }
@@ -85,7 +91,7 @@ mod tests {
         for line in ["data a b..c", "data@a data@b..c", "data@a,b%c", "data data@a @b..c"] {
             assert_eq!(read(line), Some(("data".into(), vec!["a".into(), "b..c".into()])), "{line}");
         }
-        assert_eq!(["data", "data@a other@b"].map(read), [None, None]);
+        assert_eq!(["data", "data@a other@b", "data@%"].map(read), [None, None, None]);
     }
 
     #[test]
