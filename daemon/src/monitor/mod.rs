@@ -133,7 +133,8 @@ impl Monitor {
             return fresh.clone();
         }
         let scrub = timeout(SCRUB_TIME_MAX, node.scrub(TaskAction::Status));
-        let (status, work, scrub) = tokio::join!(self.commands.status(), node.work(), scrub);
+        let (mut status, work, scrub) = tokio::join!(self.commands.status(), node.work(), scrub);
+        status.problems.iter_mut().for_each(node::report::status::Problem::hide_names);
         let tasks = scrub.into_iter().flatten().chain([node.collector().report()]);
         let events = node.events().since(0).into_iter().rev().filter(|event| !event.kind.is_routine());
         let mut events: Vec<Event> = events.map(without_names).collect();
@@ -201,7 +202,9 @@ fn without_names(event: Event) -> Event {
         Kind::Lost => {
             "files have lost data or locks; for their names, run 'pulsar losses' or 'pulsar events' as root on this node"
         }
-        Kind::Task if event.bad => "a scrub or the collector found a problem; run 'pulsar events' as root on this node",
+        Kind::Task if event.bad => {
+            "a scrub, the collector or a replication found a problem; run 'pulsar events' as root on this node"
+        }
         _ => return event,
     };
     Event { text: text.into(), ..event }

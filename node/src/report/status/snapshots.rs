@@ -8,6 +8,8 @@ use cluster::FsId;
 use cluster::config::{Config, Role, SNAPSHOTS_MAX, Schedule};
 use serde::{Deserialize, Serialize};
 
+const FAILING: &str = "is failing, and";
+
 /// The snapshots of a file system, in short.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotSummary {
@@ -88,18 +90,28 @@ pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem
                 ReplicaState::Degraded => (
                     format!("is degraded: {}", health.lacking().unwrap_or_default()),
                     format!(
-                        "'pulsar replicate verify {name}' names the files; let the target take them, or leave them out with --exclude"
+                        "'pulsar replicate verify {name}' names the files, and --repair sends them; --exclude leaves out what the target refuses"
                     ),
                 ),
                 ReplicaState::Late => {
                     (format!("is late, and {age} {lag}"), "check the way to the other site, or choose a longer interval".into())
                 }
                 ReplicaState::Failing => (
-                    format!("is failing, and {age} {lag}: {}", replica.failure.stopped_by.as_deref().unwrap_or_default()),
+                    format!("{FAILING} {age} {lag}: {}", replica.failure.stopped_by.as_deref().unwrap_or_default()),
                     format!("check the other site, and the way to it; 'pulsar replicate run {name}' tries again"),
                 ),
             };
             add("replica_lags", format!("the copy of {name} at {target} {what}"), action);
+        }
+    }
+}
+
+impl Problem {
+    /// Drops the reason for which a replication fails, because that can name files.
+    pub fn hide_names(&mut self) {
+        let failing = self.what.find(FAILING).filter(|_| self.code == "replica_lags");
+        if let Some(end) = failing.and_then(|at| Some(at + self.what[at..].find(": ")?)) {
+            self.what.replace_range(end.., "; 'pulsar replicate status' as root says why");
         }
     }
 }
@@ -133,11 +145,13 @@ mod tests {
         let id = *config.filesystems.keys().next().unwrap();
         let replica = Replica { every: 86_400, added: 1000, failure, ..Replica::default() };
         config.snapshots.entry(id).or_default().replicas.insert("b2".into(), replica);
-        let problems = assess(&view(config), &Facts { now_s: 1000, ..facts() }).problems;
+        let mut problems = assess(&view(config), &Facts { now_s: 1000, ..facts() }).problems;
         assert!(
             matches!(&problems[..], [only] if only.what.contains("failing") && only.what.contains("no route")),
             "{problems:?}"
         );
+        problems[0].hide_names();
+        assert!(problems[0].what.contains("failing") && !problems[0].what.contains("no route"), "{problems:?}");
     }
 
     #[test]
