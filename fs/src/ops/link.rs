@@ -44,7 +44,7 @@ impl FileSystem {
             let is_orphan = inode.is_orphan();
             if is_orphan {
                 inode.project = project;
-            } else if inode.project != project {
+            } else if inode.project != project && !self.is_receiver() {
                 return Err(FsError::CrossesBorder);
             }
             // An inode that has lost its last name cannot get another one.

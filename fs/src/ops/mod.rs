@@ -378,6 +378,10 @@ impl FileSystem {
         self.call().is_some_and(|call| call.is_restore)
     }
 
+    fn is_receiver(&self) -> bool {
+        self.call().is_some_and(Call::is_receiver)
+    }
+
     /// Those of some flags of `chattr` that keep the caller from changing a name.
     fn barring(&self, flags: u32) -> u32 {
         if self.is_restore() { 0 } else { flags }

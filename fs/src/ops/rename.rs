@@ -291,10 +291,10 @@ impl Work<'_> {
         for ino in [from, moved].into_iter().chain(displaced.into_iter().flat_map(|displaced| [to, displaced])) {
             self.inode(ino)?.refuse_if(IMMUTABLE | APPEND_ONLY)?;
         }
-        let project = self.inode(to)?.project;
+        let (project, keeps_links) = (self.inode(to)?.project, self.fs.is_receiver());
         if self.inode(from)?.project != project {
             let inode = self.inode(moved)?;
-            if exchange || inode.is_directory() || inode.links > 1 {
+            if exchange || inode.is_directory() || inode.links > 1 && !keeps_links {
                 return Err(FsError::CrossesBorder);
             }
             inode.project = project;

@@ -79,6 +79,12 @@ impl Call {
         let _ = self.admitted.set(changes);
     }
 
+    /// Whether the author is the receiver of a replica. It passes the limits of quotas, and links files across their borders, because
+    /// the source has accepted these changes.
+    pub(crate) fn is_receiver(&self) -> bool {
+        self.admitted.get().is_some()
+    }
+
     /// Declares that a service inside the daemon makes the call. See [`Operation::is_of_service`].
     pub fn set_of_service(&self) {
         self.is_of_service.store(true, Ordering::Relaxed);

@@ -336,8 +336,9 @@ impl<'a> Transaction<'a> {
         self.call.map_or(Ok(()), |call| call.check_commit(&op, &snapshots.sites))?;
         (op.revision, op.is_of_service) = (snapshots.revision, self.call.is_some_and(Call::is_of_service));
         let commit = || Ok(self.disk.commit_for(op, self.call.map(|call| call as _))?);
+        let has_limits = self.duty == Duty::Program && !self.call.is_some_and(Call::is_receiver);
         match self.shares.filter(|_| !transfers.is_empty() && self.duty != Duty::Repair) {
-            Some(shares) => shares.spend(self.disk.life(), snapshots.counting(), transfers, self.duty == Duty::Program, commit),
+            Some(shares) => shares.spend(self.disk.life(), snapshots.counting(), transfers, has_limits, commit),
             None => commit(),
         }
     }
