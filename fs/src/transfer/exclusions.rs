@@ -44,6 +44,11 @@ impl Exclusions {
         self.0.iter().filter_map(|pattern| pattern.strip_prefix('/'))
     }
 
+    /// Whether a pattern excludes a name in the directory with this path.
+    pub(super) fn has<'a>(&self, dirs: &(impl Iterator<Item = &'a [u8]> + Clone), name: &'a [u8]) -> bool {
+        self.has_name(name) || self.paths().any(|path| path.split('/').map(str::as_bytes).eq(dirs.clone().chain([name])))
+    }
+
     /// Whether a pattern excludes this name at each depth.
     pub(super) fn has_name(&self, name: &[u8]) -> bool {
         self.0.iter().any(|pattern| matches(pattern.as_bytes(), name))

@@ -137,6 +137,8 @@ pub enum ReceiveError {
         needed: u64,
         /// The free bytes.
         free: u64,
+        /// Whether a stream in place could fit. Snapshots of the target keep all that it replaces.
+        may_fit_in_place: bool,
     },
 }
 
@@ -192,6 +194,16 @@ impl TargetState {
         let (subject, version, position, is_full) =
             staged.or(self.running.as_ref().map(|(subject, at)| (subject, 1, *at, false)))?;
         Some(Partial { subject: subject.clone(), version, position, is_full })
+    }
+
+    /// The number of files that it lacks after its newest stream.
+    pub fn newest_lacks(&self) -> usize {
+        self.run.as_ref().map_or(&self.tally, |run| &run.tally).lacks.len()
+    }
+
+    /// What the newest stream leaves out.
+    pub fn newest_exclusions(&self) -> &Exclusions {
+        self.run.as_ref().map_or(&self.exclude, |run| &run.header.exclude[1])
     }
 
     /// Whether a stream has begun to change the copy, and has not ended.
@@ -251,6 +263,30 @@ impl<'a> Target<'a> {
     /// Tells that snapshots keep the target's old blocks, so that each change needs space.
     pub fn expect_snapshots(&mut self) {
         self.step_bytes = COPY_BYTES;
+    }
+
+    /// Makes the spare file. Returns false if the target has no space for it.
+    fn keep_spare(&self) -> bool {
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let make = || {
+            let spare = rustix::fs::openat(&self.own, SPARE, flags, Mode::RUSR | Mode::WUSR)?;
+            let lacks_space = (rustix::fs::fstat(&spare)?.st_blocks as u64) < SPARE_BYTES / 512;
+            if lacks_space { rustix::fs::fallocate(spare, rustix::fs::FallocateFlags::empty(), 0, SPARE_BYTES) } else { Ok(()) }
+        };
+        // A snapshot would keep the blocks of the spare file.
+        let is_full = self.step_bytes == 0 && matches!(make(), Err(Errno::NOSPC | Errno::DQUOT));
+        if is_full {
+            let _ = rustix::fs::unlinkat(&self.own, SPARE, rustix::fs::AtFlags::empty());
+        }
+        !is_full
+    }
+
+    /// Removes the files that streams have moved aside.
+    ///
+    /// # Errors
+    /// If the target refuses.
+    pub fn empty_aside(&mut self) -> Result<()> {
+        tree::remove_all(&self.own, ASIDE.as_bytes()).map_err(cannot("remove the files that it has moved aside"))
     }
 
     /// Frees the spare file if the target is full.
@@ -474,12 +510,7 @@ impl<'a> Target<'a> {
         }
         (state.current, state.source, state.compared, state.is_torn) = (Some(version.clone()), source.clone(), None, false);
         self.end_stream()?;
-        // A snapshot would keep the blocks of the spare file.
-        if self.step_bytes == 0 {
-            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let spare = rustix::fs::openat(&self.own, SPARE, flags, Mode::RUSR | Mode::WUSR);
-            let _ = spare.and_then(|spare| rustix::fs::fallocate(spare, rustix::fs::FallocateFlags::empty(), 0, SPARE_BYTES));
-        }
+        self.keep_spare();
         Ok(())
     }
 

@@ -49,7 +49,7 @@ fn confine(command: &str, dir: &std::path::Path) -> Outcome<ReceiveArgs> {
     let found = ReceiveArgs::augment_args(clap::Command::new("receive")).try_get_matches_from(&words[1..]);
     let mut args = found.and_then(|found| ReceiveArgs::from_arg_matches(&found)).map_err(|_| refusal())?;
     // The source chooses the links in the copy, so a path below the directory could lead anywhere.
-    if args.dir != dir {
+    if args.dir != dir || args.empty_aside {
         return Err(refusal());
     }
     if args.login.demote {
@@ -92,6 +92,7 @@ mod tests {
             r"pulsar receive '/srv/a b'\''s' ; sh",
             r"pulsar receive --config /srv/x '/srv/a b'\''s'",
             r"pulsar receive --demote '/srv/a b'\''s'",
+            r"pulsar receive --empty-aside '/srv/a b'\''s'",
             "pulsar receive '/srv/a b",
         ];
         others.into_iter().for_each(|command| assert!(run(command).is_err(), "{command}"));

@@ -63,6 +63,9 @@ pub(super) struct ReceiveArgs {
     /// Only drop the stream that has arrived in part
     #[arg(long, conflicts_with_all = ["state", "force"])]
     drop: bool,
+    /// Only remove .pulsar-receive/aside, with the files that streams have moved there. This works in a replica too
+    #[arg(long, conflicts_with_all = ["state", "force", "drop", "lacks", "in_place", "json"])]
+    pub(super) empty_aside: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -147,12 +150,16 @@ fn print_state(dir: &Path, state: &TargetState) {
 
 fn explain(error: ReceiveError) -> Failure {
     Failure::new(match error {
-        ReceiveError::NoRoom { needed, free } => format!(
-            "it needs at least {} to stage the stream, and has {}: No space left on device. The copy is unchanged. \
-             Free some space, or use --in-place, which changes the copy while the stream arrives",
-            human(needed),
-            human(free)
-        ),
+        ReceiveError::NoRoom { needed, free, may_fit_in_place } => {
+            let remedy = match may_fit_in_place {
+                true => "Free some space, or use --in-place, which changes the copy while the stream arrives",
+                false => "Delete snapshots there, or add space; --in-place would not fit either",
+            };
+            let (needed, free) = (human(needed), human(free));
+            format!(
+                "it needs at least {needed} to stage the stream, and has {free}: No space left on device. The copy is unchanged. {remedy}"
+            )
+        }
         ReceiveError::File(..) => format!("{error}; --force skips such files, and deletes what it cannot move in the copy"),
         _ => error.to_string(),
     })
@@ -341,7 +348,13 @@ pub(super) fn settle(place: &Place, dir: &Path, only_streams_wrote: bool) -> Out
 pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
     let (dir, before) = (&args.dir, TargetState::of(&args.dir).unwrap_or_default());
     let (admit, takes_stream) = (|| super::role::admit(place, args, None), !args.state && !args.drop);
-    if args.lacks {
+    if args.empty_aside {
+        if std::io::stdin().is_terminal() {
+            super::leave::confirm(&format!("This deletes all files in {}/{OWN_DIRECTORY}/aside.", dir.display()))?;
+        }
+        let empty = || with_target(place, dir, |_, target| target.empty_aside().map_err(explain));
+        return admit().and_then(|()| empty()).context(|| dir.display().to_string()).map(|()| 0);
+    } else if args.lacks {
         let TargetState { numbered_by: source, tally, .. } = state_of(dir)?;
         say!("{}", serde_json::to_string(&Wants { source, lacks: tally.lacks }).context(|| "cannot print the list".into())?);
         return Ok(0);

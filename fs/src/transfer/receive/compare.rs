@@ -9,9 +9,9 @@ use super::tree::{self, DIRECTORY, errno_of};
 use super::{ReceiveError, Result, Target, cannot};
 use crate::FileKind;
 use crate::ops::LOST_AND_FOUND;
-use crate::transfer::OWN_DIRECTORY;
 use crate::transfer::record::{Checksum, Decoder, Facts, NewInode};
 use crate::transfer::step::{self, CHUNK_BYTES, Comparison, Entry, Header, Lack, Note, Step, TOP};
+use crate::transfer::{Exclusions, OWN_DIRECTORY};
 use bytes::Bytes;
 use rustix::fs::{self, Mode, OFlags, SeekFrom};
 use rustix::io::{self, Errno};
@@ -87,6 +87,7 @@ impl Open {
 struct Comparer {
     cursor: Cursor,
     how: Comparison,
+    exclude: Exclusions,
     is_torn: bool,
     found: Tally,
     /// The names that the source has confirmed, for each directory on the way.
@@ -180,7 +181,9 @@ impl Comparer {
         let Ok(dir) = self.cursor.dir().and_then(|dir| fs::openat(&dir, ".", DIRECTORY, Mode::empty())) else { return Ok(()) };
         for name in tree::names_in(&dir)? {
             let is_own = number == TOP && (name == OWN_DIRECTORY.as_bytes() || name == LOST_AND_FOUND);
-            if !is_own && !seen.contains(&name[..]) && !name.starts_with(ASIDE_PREFIX.as_bytes()) {
+            // After a fail-over, the old source has the only version of its excluded files.
+            let is_excluded = self.exclude.has(&self.cursor.way.dirs.iter().map(|dir| &dir.name[..]), &name);
+            if !is_own && !is_excluded && !seen.contains(&name[..]) && !name.starts_with(ASIDE_PREFIX.as_bytes()) {
                 let note = self.note(&name, "the source does not have it");
                 self.found.lack(number, note, |lack| lack.surplus.push(name.into()));
             }
@@ -241,6 +244,7 @@ impl Target<'_> {
         let mut comparer = Comparer {
             cursor: Cursor::new(&self.root, &self.own).map_err(cannot("open it"))?,
             how,
+            exclude: header.exclude[1].clone(),
             is_torn: self.state.is_torn,
             found: Tally::default(),
             seen: Vec::new(),

@@ -272,10 +272,12 @@ impl Target<'_> {
         self.store_run(&self.new_run(header, 1, Phase::Done)).map(drop)
     }
 
-    fn no_room(&mut self, needed: u64) -> ReceiveError {
+    fn no_room(&mut self, header: &Header, needed: u64) -> ReceiveError {
         let dropped = self.drop_run();
         let free = free_bytes(&self.own).ok().flatten().unwrap_or(0);
-        dropped.err().unwrap_or(ReceiveError::NoRoom { needed, free })
+        let fits = self.step_bytes == 0 || header.bytes[0].saturating_add(header.bytes[1]) < free;
+        let (needed, may_fit_in_place) = (needed.max(free + BLOCK_BYTES), fits && header.purpose == Purpose::Stage);
+        dropped.err().unwrap_or(ReceiveError::NoRoom { needed, free, may_fit_in_place })
     }
 
     /// Reads a stream to its end, or continues one. The caller has checked that it fits the target.
@@ -283,13 +285,15 @@ impl Target<'_> {
         let Beginning { header, version, skipped } = beginning;
         let mut run = self.state.run.clone().unwrap_or_else(|| self.new_run(header, *version, Phase::Staging));
         let is_staged = run.header.purpose == Purpose::Stage && !run.is_whole();
-        // The data for old files needs space twice: in the log, and in the files.
-        let needed = header.bytes[0].saturating_add(header.bytes[1].saturating_mul(2));
+        // Staged data for old files needs space twice: in the log, and in the files.
+        let needed = header.bytes[0].saturating_add(header.bytes[1].saturating_mul(1 + u64::from(is_staged)));
+        // Under a snapshot, a stream in place frees nothing.
+        let needs_all = is_staged || self.step_bytes > 0 && !run.is_whole();
         if self.state.run.is_none() {
             self.clear(RUN)?;
             self.use_spare();
-            if is_staged && free_bytes(&self.own).map_err(cannot("open it"))?.is_some_and(|free| free < needed) {
-                return Err(self.no_room(needed));
+            if needs_all && free_bytes(&self.own).map_err(cannot("open it"))?.is_some_and(|free| free < needed) {
+                return Err(self.no_room(header, needed));
             }
         }
         run.is_full = false;
@@ -300,7 +304,7 @@ impl Target<'_> {
         let Err(error) = staged else { return Ok(()) };
         if matches!(errno(&error), Some(Errno::NOSPC | Errno::DQUOT | Errno::FBIG)) {
             if is_staged {
-                return Err(self.no_room(needed.max(stream.bytes.saturating_add(run.needs))));
+                return Err(self.no_room(header, needed.max(stream.bytes.saturating_add(run.needs))));
             }
             self.state.run.iter_mut().for_each(|run| run.is_full = true);
             let _ = self.save();
@@ -351,6 +355,8 @@ impl Target<'_> {
         let Work { dir, mut effects } = self.work(&own, run)?;
         let open = |at: usize| Log::open(&dir, LOGS[at], run.logs[at]).map_err(cannot("stage the stream"));
         let (mut logs, mut number) = ([open(0)?, open(1)?], skipped);
+        // A stream that stays after it has filled the target must leave the space in which a later one drops it.
+        let mut has_spare = run.header.purpose == Purpose::Stage && !run.is_whole();
         let mut saved = self.store_run(run)?;
         loop {
             let step = stream.step();
@@ -363,6 +369,9 @@ impl Target<'_> {
                 }),
                 Ok(_) if number < run.position => number += 1,
                 Ok(step) => {
+                    if matches!(step, Step::Write(..)) && !std::mem::replace(&mut has_spare, true) && !self.keep_spare() {
+                        return Err(cannot("keep space for its state")(Errno::NOSPC));
+                    }
                     let needs = match (run.phase, step) {
                         (Phase::Staging, _) if run.is_whole() => stage_whole(&mut effects, &mut logs, step)?,
                         (Phase::Staging, _) => stage_change(&mut effects, &mut logs, step)?,
@@ -493,7 +502,7 @@ impl Target<'_> {
                 self.store_run(&Run { is_full: true, ..run })?;
                 return Err(cannot("reserve space for its last step")(Errno::NOSPC));
             }
-            return Err(self.no_room((run.logs.iter().sum::<u64>() + run.needs).saturating_add(run.header.bytes[0])));
+            return Err(self.no_room(&run.header, (run.logs.iter().sum::<u64>() + run.needs).saturating_add(run.header.bytes[0])));
         }
         run.phase = if run.is_whole() { Phase::Placing } else { Phase::Taking };
         if run.version == 1 {

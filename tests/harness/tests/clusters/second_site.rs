@@ -134,13 +134,14 @@ const ADOPTION: &str = r#"
 mount -t tmpfs -o size=5M none copy; trap 'umount -l copy' EXIT
 mkdir -p n1/sub/d; seq 500000 >n1/sub/big; echo text >n1/sub/d/f; echo x >n1/sub/x.tmp; rsync -a n1/sub/ copy; echo more >>n1/sub/d/f
 pulsar replicate add dev "$PWD/copy" --every 1h --dir /sub --exclude '*.tmp' --adopt | grep 'this run [0-9.]* \(B\|KiB\)'
-rm n1/sub/x.tmp; pulsar replicate run dev; same n1/sub copy; pulsar replicate verify dev
+rm n1/sub/x.tmp copy/x.tmp; pulsar replicate run dev; same n1/sub copy; pulsar replicate verify dev
 rm copy/d/f; (pulsar replicate verify dev || true) | grep '/d/f: it is missing'; if pulsar replicate status; then exit 1; fi
 pulsar replicate verify dev --repair; same n1/sub copy; pulsar replicate status
 seq 2 500000 >n1/sub/big; refused 'needs at least.*--in-place' pulsar replicate run dev; seq 500000 | cmp - copy/big
 pulsar replicate add dev "$PWD/copy" --in-place; pulsar replicate run dev; same n1/sub copy
 seq 900000 >n1/sub/huge; refused 'No space' pulsar replicate run dev
-rm n1/sub/huge; pulsar replicate run dev "$PWD/copy" --force; same n1/sub copy; pulsar replicate status
+rm n1/sub/huge; for try in 1 2 3; do refused 'No space' pulsar replicate run dev; done
+pulsar replicate run dev "$PWD/copy" --force; same n1/sub copy; pulsar replicate status
 "#;
 
 fn run(script: &str) {

@@ -299,6 +299,17 @@ async fn a_whole_stream_ends_old_differences() {
     assert_eq!(sites.state().differences, Default::default());
 }
 
+#[tokio::test]
+async fn a_comparison_ignores_excluded_names() {
+    let mut sites = Sites::new().await;
+    sites.exclude = Exclusions::new(&["/d/scratch".into(), "*.tmp".into()]).unwrap();
+    sites.f.make_at("d", NewNode::Directory).await;
+    sites.run().await;
+    ["d/scratch", "d/x.tmp", "scratch"].iter().for_each(|name| std::fs::write(sites.at(name), "mine").unwrap());
+    sites.send(REPAIR).await;
+    assert_eq!(Vec::from_iter(sites.state().tally.lacks.into_values().flat_map(|lack| lack.surplus)), ["scratch"]);
+}
+
 /// One byte has rotted in a file with the right size and time. The copy has no state, as after `rsync`.
 #[tokio::test]
 async fn an_adoption_sends_only_what_differs() {
