@@ -7,7 +7,7 @@
 //! Excludes: the judgement of a target's report (`trial`), and the runs (`replicas`).
 
 use super::link::Link;
-use super::run::Urge;
+use super::run::{NEEDS_STAGING, Urge, reads_steps};
 use super::trial::Pair;
 use super::{Address, Meter, Opened, now};
 use crate::commands::Commands;
@@ -34,6 +34,8 @@ pub(super) const DAY_S: u64 = 24 * 3600;
 const TEXT_BYTES_MAX: usize = 1024;
 /// The lowest limit on the rate. A slower stream would look like a stalled one.
 const RATE_MIN: u64 = 16 << 10;
+/// The free blocks that a file system needs to become a replica.
+const REPLICA_FREE_MIN: u64 = 512;
 /// How long another node may take to try a target. ssh gives up sooner.
 const TRIAL_TIME_MAX: Duration = Duration::from_secs(40);
 
@@ -50,6 +52,8 @@ pub struct Wish {
     pub options: ReplicaOptions,
     /// Whether the omitted options return to their defaults.
     pub reset: bool,
+    /// Whether the runs stage their streams again.
+    pub stages: bool,
     /// The state of the target.
     pub start: Start,
 }
@@ -121,10 +125,10 @@ impl Wish {
         let exclude = if new.exclude.is_empty() { kept.exclude } else { new.exclude };
         let options = ReplicaOptions {
             at: new.at.or(kept.at),
-            rate: new.rate.or(kept.rate),
+            rate: new.rate.or(kept.rate).filter(|rate| *rate != 0),
             dir: new.dir.or(kept.dir).filter(|dir| dir != "/"),
             exclude: Exclusions::new(&exclude).map_err(usage)?.patterns().into(),
-            in_place: new.in_place || kept.in_place,
+            in_place: new.in_place || kept.in_place && !self.stages,
             program: new.program.or(kept.program),
         };
         let (every, ssh) = (every.unwrap_or(if options.at.is_some() { DAY_S } else { EVERY_S }), self.ssh.clone().or(old.ssh));
@@ -169,10 +173,13 @@ impl Commands {
     }
 
     /// Makes sure that a target can take the copy. Returns whether this replica must be promoted for that.
-    async fn try_target(fs: &Opened, link: &Link, dir: &Path, start: Start, meter: &Meter) -> Outcome<bool> {
+    async fn try_target(fs: &Opened, link: &Link, options: &ReplicaOptions, start: Start, meter: &Meter) -> Outcome<bool> {
         meter.set("asking the target", 0, 0);
         let mut report = link.state().await?;
-        let misfit = fs.forget_misfits(&mut report, dir).await?;
+        let misfit = fs.forget_misfits(&mut report, &dir_of(options)).await?;
+        if !reads_steps(&report) && (start == Start::Adopt || !options.exclude.is_empty()) {
+            bail!("{NEEDS_STAGING}");
+        }
         let advise = |why: String| Vec::from_iter([why].into_iter().chain(misfit.clone())).join(". ");
         fs.judge(&report, |pair| pair.check_place(start != Start::Plain).map_err(advise))?;
         if start != Start::Reverse {
@@ -180,6 +187,14 @@ impl Commands {
         }
         let is_replica =
             fs.judge(&report, |pair| pair.check_reversal().map_err(advise).map(|()| pair.role() == Some(Role::Replica)))?;
+        if fs.snapshots().sites.is_read_only()
+            && let count @ 1.. = Box::pin(fs.last_received()).await?.newest_lacks()
+        {
+            bail!(
+                "this replica lacks {count} files, which 'pulsar replicate verify' there names. \
+                 Let a run bring them first, or give them up with 'pulsar replicate promote' here"
+            );
+        }
         meter.set("making the target a replica", 0, 0);
         let report = if is_replica { report } else { link.demote().await? };
         fs.judge(&report, |pair| pair.check_hand_over().map(|()| pair.own.sites.is_read_only()))
@@ -230,7 +245,14 @@ impl Commands {
         let (address, settings) = (wish.target.parse::<Address>().map_err(usage)?, Settings::load(&self.config)?);
         let (target, name, node) = (address.to_string(), &fs.name, self.node.cluster().local());
         let old = fs.replica(&target).ok();
-        let orders = wish.applied_to(old.clone(), address.is_remote())?;
+        let (mut orders, mut notes) = (wish.applied_to(old.clone(), address.is_remote())?, Vec::new());
+        if wish.start == Start::Reverse && orders.1.exclude.is_empty() && !wish.reset {
+            orders.1.exclude = Box::pin(fs.last_received()).await?.newest_exclusions().patterns().into();
+            notes.extend((!orders.1.exclude.is_empty()).then(|| format!("the runs still leave out {:?}", orders.1.exclude)));
+        }
+        if wish.start == Start::Plain && old.as_ref().is_some_and(|(old, kept)| old.last.is_some() && kept.dir != orders.1.dir) {
+            notes.push(format!("warning: the copy has another directory, so it needs 'pulsar replicate verify {name} --repair'"));
+        }
         let route = fs.route(&target, &orders);
         let is_known = old.is_some_and(|old| fs.route(&target, &old).consent(&settings).exists());
         for (option, given, used) in [("ssh", &wish.ssh, &route.ssh), ("remote-program", &wish.options.program, &route.program)] {
@@ -247,11 +269,11 @@ impl Commands {
             }
         }
         let is_plain = options == ReplicaOptions::default() && wish.start != Start::Reverse;
-        let (link, mut notes) = (self.link(&route)?, Vec::new());
+        let link = self.link(&route)?;
         if !is_plain {
             self.node.require(Level::HOLDS).await?;
         }
-        match Box::pin(Self::try_target(fs, &link, &dir_of(&options), wish.start, meter)).await {
+        match Box::pin(Self::try_target(fs, &link, &options, wish.start, meter)).await {
             Ok(false) => {}
             Ok(true) => notes.push(link.promote(name).await?),
             // An administrator must be able to change the interval while the link is down.
@@ -301,6 +323,10 @@ impl Commands {
 
     /// Makes a file system a replica, and sends its last changes to its copies.
     pub(super) async fn demote(&self, fs: &Opened, meter: &Meter) -> Outcome<String> {
+        let usage = fs.fs.disk().usage().await.context(|| "the free space is unknown".into())?;
+        if !fs.snapshots().sites.is_read_only() && !usage.is_partial && usage.available() < REPLICA_FREE_MIN {
+            bail!("{} is full, so it could take no stream; remove files first, because nobody can do that in a replica", fs.name);
+        }
         fs.demote(fs.snapshots().sites.changes).await?;
         let mut lines =
             vec![format!("{0} is a replica: programs can only read it, until 'pulsar replicate promote {0}'", fs.name)];
@@ -327,6 +353,10 @@ mod tests {
             Wish { options: ReplicaOptions { at: Some(TimeOfDay::default()), ..ReplicaOptions::default() }, ..Wish::default() };
         let second = at_night.applied_to(Some(first.clone()), true).unwrap();
         assert_eq!(second, (Replica { every: DAY_S, ..first.0 }, ReplicaOptions { at: Some(TimeOfDay::default()), ..options }));
+        let in_place = (second.0.clone(), ReplicaOptions { in_place: true, ..second.1.clone() });
+        let lifts =
+            Wish { options: ReplicaOptions { rate: Some(0), ..ReplicaOptions::default() }, stages: true, ..Wish::default() };
+        assert_eq!(lifts.applied_to(Some(in_place), true).unwrap().1, ReplicaOptions { rate: None, ..second.1.clone() });
         let reset = Wish { reset: true, ..Wish::default() };
         assert_eq!(reset.applied_to(Some(second), true), Wish::default().applied_to(None, true));
     }

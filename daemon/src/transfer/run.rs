@@ -28,7 +28,7 @@ const FREE_MIN: (u64, u64) = (1 << 16, 200);
 /// The remedy for a copy on which no stream of changes fits.
 const MENDS: &str = "'pulsar replicate verify --repair' compares it, and sends what differs";
 /// The refusal for a target that reads only version 1.
-const NEEDS_STAGING: &str = "exclusions and comparisons need version 2 of the stream; upgrade pulsar on the target";
+pub(super) const NEEDS_STAGING: &str = "exclusions and comparisons need version 2 of the stream; upgrade pulsar on the target";
 
 /// Why a run begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,7 +91,7 @@ fn plan(own: &Snapshots, target: &TargetReport, has_run: bool, force: bool) -> O
     }
 }
 
-fn reads_steps(target: &TargetReport) -> bool {
+pub(super) fn reads_steps(target: &TargetReport) -> bool {
     target.versions.contains(&2)
 }
 

@@ -31,8 +31,8 @@ impl Opened {
         all.shown().rev().filter(|own| has_arrived_in(own, dir) != Some(false)).map(|own| (&version(own)).into()).collect()
     }
 
-    /// The directory of its source that a received snapshot has in one of its own. The receiver's state in the snapshot tells.
-    async fn carried_by(&self, snapshot: &Snapshot, dir: &Path) -> Outcome<Path> {
+    /// The state that the receiver of a directory had in a snapshot.
+    async fn receiver_in(&self, snapshot: &Snapshot, dir: &Path) -> Outcome<TargetState> {
         let (view, path) = (self.fs.as_of(snapshot), dir.join(OWN_DIRECTORY.as_bytes()).join(STATE.as_bytes()));
         let read = async {
             let (file, mut text) = (view.lookup_path(&path.0).await?, Vec::new());
@@ -41,11 +41,23 @@ impl Opened {
             }
             Ok::<_, FsError>(serde_json::from_slice::<TargetState>(&text).unwrap_or_default())
         };
-        let state = match read.await {
-            Err(FsError::NotFound) => TargetState::default(),
-            state => state.context(|| format!("cannot read {} in {}", show_path(&path.0), snapshot.title.name))?,
-        };
+        match read.await {
+            Err(FsError::NotFound) => Ok(TargetState::default()),
+            state => state.context(|| format!("cannot read {} in {}", show_path(&path.0), snapshot.title.name)),
+        }
+    }
+
+    /// The directory of its source that a received snapshot has in one of its own.
+    async fn carried_by(&self, snapshot: &Snapshot, dir: &Path) -> Outcome<Path> {
+        let state = self.receiver_in(snapshot, dir).await?;
         Ok(state.partial().map_or(state.source, |partial| partial.subject.dir))
+    }
+
+    /// The receiver's state after the last stream into the root.
+    pub(super) async fn last_received(&self) -> Outcome<TargetState> {
+        let all = self.snapshots();
+        let Some(last) = all.shown().rev().find(|own| own.has_arrived_whole()) else { return Ok(TargetState::default()) };
+        self.receiver_in(last, &Path::default()).await
     }
 
     /// Forgets those of a target's snapshots that have arrived here, but pair other directories than this one and the target.

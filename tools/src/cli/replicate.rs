@@ -90,7 +90,7 @@ pub(super) struct Orders {
     /// Begin a run at this time: 02:30 in this machine's zone, or '02:30 Europe/Berlin'
     #[arg(long, value_name = "TIME", value_parser = super::time_of_day::parse)]
     at: Option<TimeOfDay>,
-    /// The most bytes that a run sends in a second
+    /// The most bytes that a run sends in a second, or none
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     rate: Option<u64>,
     /// Copy only this directory, as a path from the root of the file system
@@ -102,6 +102,9 @@ pub(super) struct Orders {
     /// Change the copy while the data arrives. That needs less space, but a broken run leaves the copy inconsistent
     #[arg(long)]
     in_place: bool,
+    /// End --in-place
+    #[arg(long, conflicts_with = "in_place")]
+    staged: bool,
     /// The program that replaces ssh, with its options
     #[arg(long, value_name = "COMMAND")]
     ssh: Option<String>,
@@ -123,12 +126,16 @@ fn interval(text: &str) -> Result<Duration, String> {
 }
 
 fn rate(text: &str) -> Result<u64, String> {
+    if ["none", "off"].contains(&&*text.to_ascii_lowercase()) {
+        return Ok(0);
+    }
     text.strip_suffix("/s").unwrap_or(text).parse().map(|Size(bytes)| bytes)
 }
 
 impl Orders {
     fn order(self, start: Start) -> Outcome<Order> {
-        let Orders { fs, target, every, at, rate, dir, exclude, in_place, ssh, remote_program: program, reset } = self;
+        let Orders { fs, target, every, at, rate, dir, exclude, in_place, staged: stages, ssh, remote_program: program, reset } =
+            self;
         let dir = match dir.map(|dir| inner_path(&dir)).transpose()?.map(|dir| String::from_utf8(dir.0.to_vec())) {
             Some(Err(_)) => bail!("--dir must be UTF-8"),
             dir => dir.and_then(Result::ok).map(|dir| format!("/{dir}")),
@@ -136,10 +143,10 @@ impl Orders {
         let (target, every_s) = (target.to_string(), every.map(|every| every.as_secs()));
         let options = ReplicaOptions { at, rate, dir, exclude, in_place, program };
         // An older daemon knows only the first form.
-        Ok(if options == ReplicaOptions::default() && !reset && start == Start::Plain {
+        Ok(if options == ReplicaOptions::default() && !reset && !stages && start == Start::Plain {
             Order::Add { fs, target, every_s, ssh }
         } else {
-            Order::Replicate { fs, wish: Wish { target, every_s, ssh, options, reset, start } }
+            Order::Replicate { fs, wish: Wish { target, every_s, ssh, options, reset, stages, start } }
         })
     }
 }

@@ -3,9 +3,10 @@
 //! Invariant: an admitted receiver ends with its admission. A new daemon would take it for an ordinary program.
 
 use super::Place;
-use super::receive::{ReceiveArgs, settle};
+use super::receive::{ReceiveArgs, flaw_lines, settle};
 use super::restore::{Site, mounts_of};
 use super::send::{ask_text, call};
+use cluster::config::Role;
 use daemon::control::client::Client;
 use daemon::transfer::{Applicant, Order, RoleOrder};
 use fs::ops::LOST_AND_FOUND;
@@ -14,7 +15,7 @@ use fs::transfer::record::Subject;
 use node::failure::{Cause, Context, Outcome, bail};
 use node::report::answer::Answer;
 use node::report::names::show_name;
-use node::report::replicas::PlaceReport;
+use node::report::replicas::{PlaceReport, SiteReport};
 use node::report::transfer::TransferReport;
 use rustix::fs::{Access, FlockOperation};
 use std::io::Read;
@@ -87,10 +88,7 @@ pub(super) fn describe(place: &Place, args: &ReceiveArgs) -> Outcome<PlaceReport
     let site = if nearest.exists() { Site::of(place, nearest)? } else { None };
     let is_root = exists && site.as_ref().is_some_and(Site::is_root);
     let inner = site.as_ref().filter(|_| exists).map(Site::dir);
-    let site = match site.map(|site| ask_role(&site.client, &site.fs, RoleOrder::Describe, None)).transpose()?.flatten() {
-        Some(Answer::Transfer(TransferReport::Site(site))) => Some(site),
-        _ => None,
-    };
+    let site = site.map(|site| site_of(&site.client, &site.fs)).transpose()?.flatten();
     let obstacle = match rustix::fs::access(nearest.join("."), Access::WRITE_OK) {
         Err(error) => Some(std::io::Error::from(error).to_string()),
         Ok(()) if !is_root && site.as_ref().and_then(|site| site.role).is_some_and(|role| role.is_read_only()) => {
@@ -117,16 +115,20 @@ pub(super) fn promote_as_it_is(client: &Client, fs: &str) -> Outcome<Option<Stri
     })
 }
 
+/// `None` if the daemon is too old to know roles.
+fn site_of(client: &Client, fs: &str) -> Outcome<Option<SiteReport>> {
+    let answer = ask_role(client, fs, RoleOrder::Describe, None)?;
+    Ok(if let Some(Answer::Transfer(TransferReport::Site(site))) = answer { Some(site) } else { None })
+}
+
 /// Whether a file system is a replica.
 pub(super) fn is_replica(client: &Client, fs: &str) -> Outcome<bool> {
-    let answer = ask_role(client, fs, RoleOrder::Describe, None)?;
-    Ok(matches!(answer, Some(Answer::Transfer(TransferReport::Site(site))) if site.role.is_some_and(|role| role.is_read_only())))
+    Ok(site_of(client, fs)?.and_then(|site| site.role).is_some_and(Role::is_read_only))
 }
 
 /// Whether a file system has been a replica ever since its last whole state. Otherwise it may have what programs wrote.
 pub(super) fn only_streams_wrote(client: &Client, fs: &str) -> Outcome<bool> {
-    let answer = ask_role(client, fs, RoleOrder::Describe, None)?;
-    Ok(matches!(answer, Some(Answer::Transfer(TransferReport::Site(site))) if site.has_received_in_this_role))
+    Ok(site_of(client, fs)?.is_some_and(|site| site.has_received_in_this_role))
 }
 
 /// Waits until no receiver works in a directory.
@@ -144,6 +146,9 @@ pub(super) fn until_unlocked(dir: &Path) -> Outcome<()> {
 /// Refuses the source of a replica, returns the replica to its last whole state, and only then lets programs write.
 pub(super) fn promote(place: &Place, fs: &str) -> Outcome<String> {
     let client = place.client()?;
+    if site_of(&client, fs)?.is_some_and(|site| site.role == Some(Role::Promoted)) {
+        return Ok(format!("{fs} is promoted already"));
+    }
     let Some(dir) = mounts_of(&client)?.into_iter().find(|mount| mount.name() == fs && !mount.has("ro")).map(|mount| mount.dir)
     else {
         bail!("a promotion needs a mount of {fs} without 'ro' on this node; run 'pulsar mount {fs} DIR' first");
@@ -155,9 +160,10 @@ pub(super) fn promote(place: &Place, fs: &str) -> Outcome<String> {
     until_unlocked(&dir)?;
     let report = settle(place, &dir, only_streams_wrote).context(|| format!("{fs} refuses its source, but stays read-only"))?;
     let promoted = ask_text(&client, Order::Role { fs: fs.into(), order: RoleOrder::Promote })?;
-    Ok(match report.current {
+    let promoted = match report.current {
         _ if report.partial.is_some() || report.is_torn => format!("{promoted}\nwarning: it has only a part of its last stream"),
         Some(last) => format!("{promoted}; the last run that it has is {}", show_name(last.name.as_bytes())),
         None => promoted,
-    })
+    };
+    Ok(flaw_lines(&report.flaws).iter().fold(promoted, |all, line| format!("{all}\nwarning: {line}")))
 }

@@ -108,6 +108,33 @@ rm copy/home/file; pulsar send dev@one | head -c -1 | refused 'cut off' pulsar r
 pulsar snapshot restore copy old /home; grep old copy/home/file
 "#;
 
+/// The old source has the only version of its excluded files, and has filled up since the last run.
+const FULL_OLD_SOURCE: &str = r#"
+pulsar mkfs old --copies 1 --size 64M; mkdir old; pulsar mount old old; trap 'umount -l copy old' EXIT
+echo 1 >old/file; echo mine >old/x.tmp; pulsar replicate add old "$there" --exclude '*.tmp' --every 1h --ssh "$PWD/ssh"
+pulsar replicate run old; refused 'No space' sh -c 'cat /dev/zero >old/junk'; sync old/junk
+pulsar replicate promote copy; pulsar replicate promote copy | grep already; echo 2 >copy/file
+refused 'is full' pulsar replicate demote old; rm old/junk
+until pulsar replicate demote old; do sleep 0.2; done
+pulsar replicate reverse copy "a:$PWD/old" --every 1h --ssh "$PWD/ssh"; pulsar replicate verify copy --repair
+grep 2 old/file; grep mine old/x.tmp; pulsar receive old --empty-aside
+head -c 40M /dev/urandom >copy/big; pulsar replicate run copy; head -c 40M /dev/urandom >copy/big
+refused 'would not fit' pulsar replicate run copy
+pulsar replicate add copy "a:$PWD/old" --in-place; refused 'is unchanged' pulsar replicate run copy
+"#;
+
+/// Only the old source has quotas. The programs pass their limits and borders during the fail-over.
+const QUOTAS_AT_HOME: &str = r#"
+mkdir n1/q n1/r; pulsar quota set "$PWD/n1/q" --size 1M; pulsar quota set "$PWD/n1/r" --size 50M
+pulsar replicate add dev "$there" --every 1h --ssh "$PWD/ssh"; pulsar replicate run dev; pulsar replicate promote copy
+seq 400000 >copy/q/large; echo text >copy/r/one; ln copy/r/one copy/q/two
+pulsar replicate reverse copy "$back" --every 1h --ssh "$PWD/ssh"; pulsar replicate verify copy; test n1/r/one -ef n1/q/two
+
+sed 's/^PATH=/trap "" XFSZ; ulimit -f 2048; &/' ssh >narrow; cp narrow ssh; seq 400000 >copy/new
+pulsar replicate demote copy; refused 'lacks 1 files' pulsar replicate reverse dev "$there" --ssh "$PWD/ssh"
+pulsar replicate promote dev | grep 'skipped /new'
+"#;
+
 fn script(nodes: usize, script: &str) {
     let cluster = RealCluster::up(&Options { nodes, ..Options::default() });
     let (program, config) = (cluster.program().display(), cluster.config(1));
@@ -157,6 +184,18 @@ fn the_status_follows_each_stream() {
 #[ignore = "long: has a second file system"]
 fn no_users_receiver_stops_a_restore() {
     script(1, USERS_COPY);
+}
+
+#[test]
+#[ignore = "long: has many runs"]
+fn the_old_source_keeps_excluded_files() {
+    script(1, FULL_OLD_SOURCE);
+}
+
+#[test]
+#[ignore = "long: has many runs"]
+fn the_way_back_leaves_no_file_behind() {
+    script(1, QUOTAS_AT_HOME);
 }
 
 #[test]
