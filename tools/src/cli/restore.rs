@@ -256,6 +256,8 @@ pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
     let mount = mounts.iter().find(|mount| !mount.has("ro"));
     let dir = mount.map(|mount| mount.dir.join(OsStr::from_bytes(&site.scope.dir.0)));
     if is_replica {
+        // A restore that lacks space must not end the replication.
+        site.order_restore(&snapshot, !no_save, true)?;
         super::role::promote_as_it_is(&site.client, &site.fs)?.into_iter().for_each(|text| eprintln!("{text}"));
         dir.iter().try_for_each(|dir| super::role::until_unlocked(dir))?;
     }

@@ -135,6 +135,16 @@ pulsar replicate demote copy; refused 'lacks 1 files' pulsar replicate reverse d
 pulsar replicate promote dev | grep 'skipped /new'
 "#;
 
+/// Undoing the first restore would need a copy of each block that has returned.
+const REFUSED_RESTORE: &str = r#"
+pulsar mkfs small --copies 1 --size 64M; mkdir small; pulsar mount small small; trap 'umount -l copy small' EXIT
+head -c 26M /dev/urandom >small/file; pulsar snapshot create small old
+dd if=/dev/urandom of=small/file bs=1M count=26 conv=notrunc status=none; pulsar snapshot restore small old
+pulsar replicate demote small
+refused 'needs about' pulsar snapshot restore small "$(ls small/.snapshots | grep before-restore)"
+refused Read-only touch small/new
+"#;
+
 fn script(nodes: usize, script: &str) {
     let cluster = RealCluster::up(&Options { nodes, ..Options::default() });
     let (program, config) = (cluster.program().display(), cluster.config(1));
@@ -196,6 +206,12 @@ fn the_old_source_keeps_excluded_files() {
 #[ignore = "long: has many runs"]
 fn the_way_back_leaves_no_file_behind() {
     script(1, QUOTAS_AT_HOME);
+}
+
+#[test]
+#[ignore = "long: fills a file system"]
+fn a_refused_restore_promotes_no_replica() {
+    script(1, REFUSED_RESTORE);
 }
 
 #[test]
