@@ -68,6 +68,8 @@ pub(super) struct State {
     pub(super) incarnation: Incarnation,
     /// Set from the node's departure until its return has sorted the versions out. It has the uses of the former regions.
     pub(super) parked: Option<VecMap<RegionId, Use>>,
+    /// The parked inodes whose frees have reached the disks. Nobody misses the rest of their changes.
+    pub(super) removed: BTreeSet<ObjectId>,
     /// The mirrors that wait for a repair, each with the epoch of its revert.
     pub(super) reverts: VecSet<(MirrorId, cluster::Epoch)>,
     pub(super) cache: Cache<Fetched>,
@@ -133,6 +135,7 @@ impl DiskShared {
                 writing: 0,
                 incarnation: Incarnation::default(),
                 parked: None,
+                removed: BTreeSet::new(),
                 reverts: VecSet::new(),
                 cache: Cache::new(node.options.cache_bytes),
                 allocator: Allocator::default(),

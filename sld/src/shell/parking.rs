@@ -79,8 +79,10 @@ impl DiskShared {
     pub(super) async fn sets(&self, exists: bool, step: &(dyn Fn() + Sync)) -> Result<Vec<TiedSet>, DiskError> {
         let freeing = self.state.lock().wb.freeing();
         let found = if freeing.is_empty() || !exists { Kept::default() } else { self.probe(freeing, step).await? };
-        let state = self.state.lock();
-        Ok(state.wb.sets(&|blocks| state.allocator.has_pending(blocks), &|block| found.counter_of(block)))
+        let mut state = self.state.lock();
+        let sets = state.wb.sets(&|blocks| state.allocator.has_pending(blocks), &|block| found.counter_of(block));
+        state.removed = sets.iter().flat_map(|set| &set.freed).copied().collect();
+        Ok(sets)
     }
 
     /// The objects whose unsaved changes a caller would miss. The file system does not watch the services inside the daemon.
@@ -88,7 +90,7 @@ impl DiskShared {
         let is_missed = |object: &ObjectId| {
             state.wb.is_of_service(*object) || self.upcalls.get().is_none_or(|upcalls| upcalls.is_missed(*object))
         };
-        state.wb.dirty_objects().into_iter().filter(is_missed).collect()
+        state.wb.dirty_objects().into_iter().filter(|object| !state.removed.contains(object)).filter(is_missed).collect()
     }
 
     /// Prepares to keep some sets: asks the disks which of their groups have survived. Calls `step` after each request.
@@ -117,6 +119,7 @@ impl DiskShared {
             return;
         }
         let missed = self.missed(&state);
+        state.removed.clear();
         let dropped = state.wb.keep_only(&kept.objects, &missed);
         dropped.blocks.into_iter().for_each(|blocks| state.allocator.abandon(blocks));
         let broken = Vec::from_iter(dropped.broken.iter().filter_map(|flush| state.flushes.remove(flush)));

@@ -264,6 +264,24 @@ async fn a_surviving_free_spares_the_next_owner() {
     assert_eq!(scene.numbers([block]).await, [9]);
 }
 
+/// The disks have got the free of an inode, but their answer has not arrived.
+#[tokio::test(start_paused = true)]
+async fn a_surviving_removal_is_no_loss() {
+    let scene = Scene::new(4).await;
+    let (disk, [file]) = (scene.world.disk(1), scene.files().await);
+    scene.commit(one(Write { content: Content::Free, ..write(inode(file), file, 0, vec![]) })).await;
+    let free = tokio::spawn(async move { disk.flush(&[FlushTarget::All]).await });
+    let groups = scene.world.store.groups();
+    while scene.world.store.groups() == groups {
+        tokio::task::yield_now().await;
+        tokio::time::advance(Duration::from_micros(1)).await;
+    }
+    scene.world.store.kill_after_writes(ABSENT);
+    scene.depart().await;
+    read(&scene.world.disk(2), file).await;
+    assert_eq!((scene.come_back().await, free.await.unwrap()), (report(0, 0, &[]), Ok(())));
+}
+
 #[tokio::test(start_paused = true)]
 async fn without_proof_the_node_keeps_nothing() {
     for why in [Forfeit::NoProof, Forfeit::Snapshot, Forfeit::OldMemory, Forfeit::Service, Forfeit::Stalled] {

@@ -32,7 +32,7 @@ const FIXED: [(&str, u64, [u64; 3]); 23] = [
 ];
 
 /// Each of these has found a bug.
-const REGRESSIONS: [&str; 19] = [
+const REGRESSIONS: [&str; 20] = [
     "--seed 162 --mode concurrent",
     "--seed 199401378 --steps 150 --mode concurrent",
     "--seed 5012 --mode concurrent",
@@ -44,6 +44,7 @@ const REGRESSIONS: [&str; 19] = [
     "--seed 15 --steps 25 --mode concurrent",
     "--seed 104048 --mode exact",
     "--seed 112001 --mode exact",
+    "--seed 4141 --mode exact",
     "--seed 106183 --steps 30 --mode concurrent",
     "--seed 682 --steps 30 --mode services",
     "--seed 11544 --steps 6 --mode troupes",

@@ -19,8 +19,8 @@ pub struct TiedSet {
     pub objects: BTreeSet<ObjectId>,
     /// The regions of their new blocks. These look free to the other nodes.
     pub allocates_in: BTreeSet<ObjectId>,
-    /// The regions of the inodes whose frees have reached the disks. Another node may have given such a number to a new file.
-    pub frees_in: BTreeSet<ObjectId>,
+    /// The inodes whose frees have reached the disks. Another node may have given such a number to a new file in their region.
+    pub freed: BTreeSet<ObjectId>,
     /// See [`crate::Operation::is_of_service`].
     pub is_of_service: bool,
 }
@@ -28,7 +28,11 @@ pub struct TiedSet {
 impl TiedSet {
     /// All that no other node may have used.
     pub fn needs(&self) -> impl Iterator<Item = ObjectId> {
-        self.objects.iter().chain(&self.allocates_in).chain(&self.frees_in).copied()
+        self.objects
+            .iter()
+            .chain(&self.allocates_in)
+            .copied()
+            .chain(self.freed.iter().filter_map(|inode| region_of_object(*inode)))
     }
 }
 
@@ -71,7 +75,7 @@ impl WriteBack {
             set.allocates_in.extend(is_new(v.extent()).then(|| region_of(v.block)));
             let has_freed = frees_inode(v) && sent.get(id).is_some_and(|counter| counter_of(v.block) >= *counter);
             if has_freed || own.is_some_and(|own| own.freed.is_some()) {
-                set.frees_in.extend(region_of_object(v.object));
+                set.freed.insert(v.object);
             }
             set.is_of_service |= self.is_of_service(v.object);
         }
