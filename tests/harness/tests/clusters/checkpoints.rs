@@ -160,7 +160,7 @@ fn obstacles_are_named() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: takes many checkpoints"]
 fn first_mistakes_and_late_obstacles_lose_nothing() {
     if !has_criu() {
         return;
@@ -243,7 +243,7 @@ fn sqlite_and_a_growing_input_continue() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: fills a file system"]
 fn an_oversized_checkpoint_frees_its_space() {
     if !has_criu() {
         return;

@@ -156,7 +156,7 @@ fn stopped_clusters_can_be_repaired() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: has a heavy load"]
 fn old_images_cost_no_file() {
     let cluster = RealCluster::up(&Options { copies: 3, ..Options::default() });
     let fill = |numbers: &str| {

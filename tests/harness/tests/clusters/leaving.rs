@@ -327,7 +327,7 @@ fn a_sole_voter_recovers_from_its_disks() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse; alone, because it calls sync"]
+#[ignore = "long: fills a file system; alone, because it calls sync"]
 fn full_file_systems_grow_online() {
     // Only a reserved file system needs `fs grow`.
     let cluster = RealCluster::up(&Options { disk_size: "256M", reserve: true, ..Options::default() });

@@ -57,7 +57,7 @@ fn nothing_is_stale_on_another_node() {
 
 /// semantics.md: "`O_DIRECT` works at any offset and length, and sees the same data as all other calls."
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: has a heavy load"]
 fn three_mounts_change_one_file_coherently() {
     let cluster = RealCluster::up(&Options::default());
     let fsx = env!("CARGO_BIN_EXE_fsx2");
@@ -534,7 +534,7 @@ fn every_node_applies_a_sticky_bit() {
 /// (Its kernel cannot move the directory by itself while files are created or removed there.)
 /// semantics.md: "From Linux 6.18 on, both calls always find directories that nobody uses."
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: has a heavy load"]
 fn busy_nodes_find_moved_directories() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let (one, two) = (cluster.mount(1), cluster.mount(2));

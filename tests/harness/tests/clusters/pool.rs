@@ -40,7 +40,7 @@ fn file_systems_share_the_pool() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: moves all copies several times"]
 fn a_cluster_moves_to_other_machines() {
     let cluster = RealCluster::up(&Options::default());
     let sum = sh(&cluster.mount(1), "fallocate -l 400M big; head -c 20M /dev/urandom | tee old | md5sum");
@@ -118,7 +118,7 @@ fn reserves_outlast_trims_without_any_epoch() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: has a heavy load"]
 fn trims_and_drains_spare_busy_writers() {
     let cluster = RealCluster::up(&Options { disk_size: "3G", ..Options::default() });
     let loads = [1, 2, 3].map(|node| Load::start(cluster.mount(node).join(format!("load{node}"))));

@@ -65,7 +65,6 @@ scripts! { "needs root and /dev/fuse":
     git_from_three_nodes: "git.sh", "ROUNDS" = "4";
     sqlite_from_three_nodes: "sqlite.sh";
     rsync_transfers_nothing_twice: "rsync.sh";
-    maildir_from_three_nodes: "maildir.sh", "MESSAGES" = "60";
     fio_measures_a_mount: "fio.sh";
     a_browser_draws_the_page: "page.sh";
 }
@@ -74,6 +73,7 @@ scripts! { "long: keeps all processors busy for a minute":
     cargo_from_three_nodes_into_one_target: "cargo.sh";
     tar_cp_find_and_du_say_the_same: "listing.sh";
     stressors_verify: "stress.sh", "SECONDS_EACH" = "1";
+    maildir_from_three_nodes: "maildir.sh", "MESSAGES" = "60";
 }
 
 scripts! { "long: needs programs that take minutes to install":

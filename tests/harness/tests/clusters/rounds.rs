@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: has a round for each fault"]
 fn acknowledged_data_survives_all_faults() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_rounds"));
     command.args(["--faults", "kill,freeze,cut,power", "--rounds", "4", "--silence", "5"]);
