@@ -41,7 +41,12 @@ impl Courtesy {
             let life = before.life_of(node);
             if view.config.has_ended(life) {
                 let before = (Membership::of(before), MirrorId(before.next.mirror));
-                self.absent.insert(node, Absent { life, until: now + ABSENT, is_back: false, before, regions: regions_of(node) });
+                // A node that is cut off again during its return has not taken its regions back yet.
+                let mut regions = self.absent.remove(&node).map(|earlier| earlier.regions).unwrap_or_default();
+                regions.extend(regions_of(node));
+                regions.sort_unstable();
+                regions.dedup();
+                self.absent.insert(node, Absent { life, until: now + ABSENT, is_back: false, before, regions });
             }
         }
         for (node, absent) in &mut self.absent {
@@ -110,6 +115,10 @@ mod tests {
         up.apply(&Command::NodeUp { node: other, incarnation: cluster::Incarnation(life.1.0 + 1), addr: "b:1".into() });
         courtesy.follow(start, &down, &view(&up), &|_| Vec::new());
         assert!(courtesy.awaited().is_none() && courtesy.is_due());
+        let (mut again, mut flapping) = (up.clone(), courtesy.clone());
+        again.apply(&Command::NodesDown { nodes: vec![(other, up.life_of(other).1)] });
+        flapping.follow(start, &up, &view(&again), &|_| Vec::new());
+        assert!(flapping.may_be_taken(me, held));
         assert!(!courtesy.tidy(start + BACK, &|_| false).is_due());
     }
 }

@@ -32,7 +32,7 @@ const FIXED: [(&str, u64, [u64; 3]); 23] = [
 ];
 
 /// Each of these has found a bug.
-const REGRESSIONS: [&str; 20] = [
+const REGRESSIONS: [&str; 21] = [
     "--seed 162 --mode concurrent",
     "--seed 199401378 --steps 150 --mode concurrent",
     "--seed 5012 --mode concurrent",
@@ -52,6 +52,7 @@ const REGRESSIONS: [&str; 20] = [
     "--seed 11858 --steps 4 --mode troupes",
     "--seed 1072 --steps 3 --mode snapshots",
     "--seed 501470 --mode lasting",
+    "--seed 2256 --steps 1 --mode absences",
     "--sweep 1 --before return --after 163",
 ];
 
