@@ -20,7 +20,8 @@ use std::path::{Path, PathBuf};
 
 /// The root of a mount that an older version has made has this inode number.
 const FUSE_ROOT: u64 = 1;
-const HEADS: [&str; 7] = ["WHO", "USED", "LIMIT", "FILES", "FILE LIMIT", "USED%", "FILES%"];
+/// Scripts count these columns from both ends, so a new one belongs in the middle.
+const HEADS: [&str; 6] = ["WHO", "USED", "FULL", "LIMIT", "FILES", "FILE LIMIT"];
 
 #[derive(Debug, Subcommand)]
 pub(super) enum QuotaCommand {
@@ -264,9 +265,9 @@ fn row(account: &QuotaStatus) -> Vec<String> {
     let limits = [account.limit_bytes.map(human), account.limit_files.map(|files| files.to_string())];
     let [limit, files_limit] = limits.map(|limit| limit.unwrap_or_else(|| "none".into()));
     // Only an account at its limit shows 100 %.
-    let [part, files_part] =
-        account.fullness().map(|part| part.map_or_else(|| "-".into(), |part| format!("{}%", (100.0 * part + 1e-9).floor())));
-    vec![name_of(account), used, limit, files, files_limit, part, files_part]
+    let full = account.fullness().into_iter().flatten().reduce(f64::max);
+    let full = full.map_or_else(|| "-".into(), |part| format!("{}%", (100.0 * part + 1e-9).floor()));
+    vec![name_of(account), used, full, limit, files, files_limit]
 }
 
 fn show(list: &QuotaList) {

@@ -91,7 +91,7 @@ fn users_and_monitors_see_the_quotas() {
     let said = sh(&mount, &script);
     let rows = Vec::from_iter(said.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")));
     for row in [
-        "dev /open 1.0 MiB 1.0 MiB 2 none 100% -",
+        "dev /open 1.0 MiB 100% 1.0 MiB 2 none",
         "dev /listed",
         "dev user 4321",
         "dev group 77",
