@@ -155,7 +155,7 @@ impl Comparer {
         if has_links && let Some(first) = self.inodes.insert(entry.number, stat.st_ino) {
             return Ok((first != stat.st_ino).then_some("it is no hard link to its other names"));
         }
-        let (refused, difference) = facts::compare(&inode, facts)?;
+        let (refused, difference) = facts::compare(&inode, &facts::for_name(facts, &entry.name))?;
         self.found.refused.add(refused);
         if let Some(reason) = difference {
             self.found.lack(entry.number, self.note(&entry.name, reason), |_| {});

@@ -429,7 +429,7 @@ impl Effects<'_> {
             if fs::fstat(&inode).map(|stat| is_kind(&stat, FileKind::File) && stat.st_size as u64 != *size)? {
                 fs::ftruncate(tree::open_file(&inode)?, *size)?;
             }
-            return facts::set(&inode, facts).map(|refused| self.tally.refused.add(refused));
+            return facts::set(&inode, &facts::for_name(facts, name)).map(|refused| self.tally.refused.add(refused));
         }
         let file = open.map_or_else(|| tree::open_file(&inode_in(dir, name)?), Ok)?;
         match step {

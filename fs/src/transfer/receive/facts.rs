@@ -13,6 +13,7 @@ use rustix::buffer::spare_capacity;
 use rustix::fs::{self, AtFlags, FileType, Gid, IFlags, Mode, OFlags, Stat, Uid, XattrFlags};
 use rustix::io::{self, Errno};
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 
@@ -81,6 +82,14 @@ fn narrowed(facts: &Facts, stat: &Stat, has_list: bool) -> u32 {
     // A program must not run with the rights of the wrong owner.
     let kept = if has_group && stat.st_uid == facts.uid { 0o7700 } else { 0o1700 };
     facts.mode & kept | group << 3 | other
+}
+
+/// The attributes for a name. The top has none, and must stay open to a receiver that is not root, because it holds the state.
+pub(super) fn for_name<'a>(facts: &'a Facts, name: &[u8]) -> Cow<'a, Facts> {
+    if name.is_empty() && !rustix::process::geteuid().is_root() {
+        return Cow::Owned(Facts { mode: facts.mode | 0o500, ..facts.clone() });
+    }
+    Cow::Borrowed(facts)
 }
 
 fn owner_text(facts: &Facts) -> String {

@@ -144,6 +144,15 @@ rm n1/sub/huge; for try in 1 2 3; do refused 'No space' pulsar replicate run dev
 pulsar replicate run dev "$PWD/copy" --force; same n1/sub copy; pulsar replicate status
 "#;
 
+/// Not even its owner may enter the source's directory, and the receiver is not root.
+const CLOSED_TOP: &str = r#"
+mkdir -m 0 n1/closed; cp "$program" own; chmod 755 . own; chown nobody copy
+receive() { setpriv --reuid nobody --regid 65534 --clear-groups ./own receive "$PWD/copy"; }
+pulsar snapshot create dev a; pulsar send dev@a --dir /closed --format 2 | receive
+echo text >n1/closed/f; pulsar snapshot create dev b; pulsar send dev@b --from a --dir /closed --format 2 | receive
+grep text copy/f
+"#;
+
 fn run(script: &str) {
     let cluster = RealCluster::up(&Options::default());
     let (program, config) = (cluster.program().display(), cluster.config(1));
@@ -163,6 +172,12 @@ fn a_copy_fails_over_and_back() {
 #[ignore = "long: needs root and /dev/fuse"]
 fn a_restore_ends_a_partial_stream() {
     run(RESTORED_COPY);
+}
+
+#[test]
+#[ignore = "long: copies the program"]
+fn no_mode_locks_a_receiver_out() {
+    run(CLOSED_TOP);
 }
 
 #[test]
