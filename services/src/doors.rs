@@ -43,7 +43,8 @@ impl Service {
 
     fn is_welcome(&self, means: &Means) -> bool {
         let is_privileged = self.spec.listen.is_some_and(|address| address.port() < PORT_UNPRIVILEGED);
-        means.allows(if is_privileged { ROOT } else { self.spec.user() })
+        // Only a kind of a later version has a port, and is neither a store nor a troupe.
+        self.spec.kind() != Kind::Service && means.allows(if is_privileged { ROOT } else { self.spec.user() })
     }
 }
 

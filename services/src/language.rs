@@ -280,8 +280,8 @@ pub(crate) fn write(name: &Name, spec: &Spec) -> String {
         ("spread", one(spec.troupe.as_ref().and_then(|troupe| troupe.spread.as_deref()))),
         ("timeout", time(spec.troupe.as_ref().map(|troupe| troupe.timeout))),
         ("replace_after", time(spec.troupe.as_ref().map(|troupe| troupe.replace_after))),
-        ("partitions", spec.store.map(|store| store.partitions.to_string())),
-        ("max_memory", spec.store.map(|store| quote(&exact_size(store.max_memory)))),
+        ("partitions", spec.store.as_ref().map(|store| store.partitions.to_string())),
+        ("max_memory", spec.store.as_ref().map(|store| quote(&exact_size(store.max_memory)))),
         ("password_hash", spec.password.as_ref().map(|hash| quote(&hash.to_string()))),
     ];
     let name = if name.as_str().contains('.') { quote(name.as_str()) } else { name.to_string() };
@@ -289,6 +289,9 @@ pub(crate) fn write(name: &Name, spec: &Spec) -> String {
     let mut section = format!("[{word}.{name}]");
     for (key, value) in pairs.into_iter().filter_map(|(key, value)| Some((key, value?))) {
         let _ = write!(section, "\n{key} = {value}");
+    }
+    if let Some(key) = spec.unknown_key() {
+        let _ = write!(section, "\n# Only a later version can print the option {}.", quote(key));
     }
     section
 }

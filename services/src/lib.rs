@@ -16,7 +16,7 @@
 //!
 //! - [`spec`] describes a service, and [`language`] reads the file of `pulsar apply`. [`admin`] and `report` pass each command and
 //!   each report on to its product.
-//! - `kind` tells the seats of the products apart, and a [`Reason`] explains the state of each.
+//! - `kind` tells the seats of the products apart, and a [`Reason`] explains the state of each. `unknown` keeps the keys of later versions.
 //! - [`Services`] runs all products on a node, and keeps their state in a file system (`store`, `journal`). It reaches the keepers
 //!   through a [`Machine`]. The daemon has the real one ([`shell`]), and the simulator its own.
 //! - Clients connect to the `doors` of any node, and `calls` carries their requests to the owner.
@@ -42,6 +42,7 @@ pub mod shell;
 pub mod spec;
 mod store;
 pub mod troupes;
+mod unknown;
 
 pub use agent::{Restarting, Services};
 pub use doors::Door;
@@ -51,3 +52,4 @@ pub use name::Name;
 pub use reason::Reason;
 pub use report::Overview;
 pub use store::FS_NAME;
+pub use unknown::Unknown;

@@ -103,6 +103,7 @@ pub struct Directive {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {
     /// Its state.
+    #[serde(deserialize_with = "state")]
     pub state: ServiceState,
     /// Why it is not running.
     pub reason: Reason,
@@ -111,8 +112,13 @@ pub struct Condition {
     /// The number of its starts in this term.
     pub starts: u64,
     /// The state of its cell. The daemon adds it.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "crate::unknown::skip")]
     pub inside: Option<Inside>,
+}
+
+/// An unknown state must neither count as ready, nor hide that the service has processes.
+fn state<'de, D: serde::Deserializer<'de>>(from: D) -> Result<ServiceState, D::Error> {
+    crate::unknown::or(from, ServiceState::Starting)
 }
 
 /// The failures of a seat that still count.

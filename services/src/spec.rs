@@ -7,7 +7,7 @@ pub use crate::troupes::spec::TroupeSpec;
 pub use listeners::{listen, password};
 pub use node::report::status::ServiceKind as Kind;
 
-use crate::Name;
+use crate::{Name, Unknown};
 use core::net::{IpAddr, SocketAddr};
 use kv::PasswordHash;
 use serde::{Deserialize, Serialize};
@@ -125,6 +125,9 @@ pub struct Spec {
     pub listen: Option<SocketAddr>,
     /// The password of those clients.
     pub password: Option<PasswordHash>,
+    /// The keys of later versions.
+    #[serde(flatten)]
+    pub unknown: Unknown,
 }
 
 /// A mistake in a description.
@@ -170,6 +173,19 @@ impl Spec {
         }
     }
 
+    /// An option or a kind that only a later version knows.
+    pub(crate) fn unknown_key(&self) -> Option<&str> {
+        let inner = self.store.iter().map(|store| &store.unknown).chain(self.troupe.iter().map(|troupe| &troupe.unknown));
+        inner.chain([&self.unknown]).flat_map(Unknown::set_keys).next()
+    }
+
+    /// Takes over the keys that no command of this version can name.
+    pub(crate) fn keep_unknown(&mut self, old: &Spec) {
+        self.unknown.clone_from(&old.unknown);
+        self.store.iter_mut().zip(&old.store).for_each(|(new, old)| new.unknown.clone_from(&old.unknown));
+        self.troupe.iter_mut().zip(&old.troupe).for_each(|(new, old)| new.unknown.clone_from(&old.unknown));
+    }
+
     /// Whether its program continues from checkpoints.
     pub fn is_kept(&self) -> bool {
         self.keep.is_some() || self.hold
@@ -177,7 +193,7 @@ impl Spec {
 
     /// The number of its seats.
     pub(crate) fn parts(&self) -> u16 {
-        self.store.map_or(1, |store| store.partitions) + self.troupe.as_ref().map_or(0, |troupe| troupe.replicas)
+        self.store.as_ref().map_or(1, |store| store.partitions) + self.troupe.as_ref().map_or(0, |troupe| troupe.replicas)
     }
 
     /// The user of the program and the check.
@@ -247,6 +263,9 @@ impl Spec {
                 "",
                 format!("the description exceeds {} KiB; put long commands into a script", BYTES_MAX >> 10),
             ));
+        }
+        if let Some(key) = self.unknown_key() {
+            return Err(Mistake::new("", format!("the daemon of this node does not know the option {key:?}; upgrade it first")));
         }
         if self.store.is_none() && (self.troupe.is_none() || !self.command.is_empty()) {
             self.check_program()?;

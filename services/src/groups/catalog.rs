@@ -4,9 +4,9 @@
 //! - Each service stands after those that it names in `with` and `after`. So no start waits in a cycle.
 //! - No two services have the same address or unit.
 
-use crate::Name;
 use crate::kind::SeatKind;
 use crate::spec::{Kind, Mistake, Spec};
+use crate::{Name, Unknown};
 use cluster::{FsId, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,6 +63,8 @@ pub(crate) struct Service {
     /// The last edition of a troupe whose program may give other replies to the old calls.
     #[serde(default)]
     pub excused: Edition,
+    #[serde(flatten)]
+    unknown: Unknown,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,9 +77,8 @@ pub(crate) struct Catalog {
     /// By seat.
     pub moves: BTreeMap<Name, Move>,
     pub standby: Vec<NodeId>,
-    /// The keys of later versions, which this one must keep.
     #[serde(flatten)]
-    rest: serde_json::Map<String, serde_json::Value>,
+    unknown: Unknown,
 }
 
 impl Catalog {
@@ -120,7 +121,9 @@ impl Catalog {
 
     /// Sets a service's description. Call [`Catalog::arrange`] after the last one.
     pub(crate) fn set(&mut self, name: &Name, spec: &Spec, home: Option<&Home>) -> Result<(), Mistake> {
+        let mut spec = spec.clone();
         if let Some(known) = self.get(name).map(|known| &known.spec) {
+            spec.keep_unknown(known);
             if known.kind() != spec.kind() {
                 return Err(Mistake::new("", format!("a {} has this name; remove that first", known.kind())));
             }
@@ -128,7 +131,7 @@ impl Catalog {
                 let key = if spec.store.is_some() { "partitions" } else { "replicas" };
                 return Err(Mistake::new(key, format!("the number of its {key} never changes")));
             }
-            crate::troupes::spec::check_change(known, spec)?;
+            crate::troupes::spec::check_change(known, &spec)?;
         }
         let edition = self.edition;
         for name in (0..spec.parts()).map(|index| name.part(index)) {
@@ -144,6 +147,7 @@ impl Catalog {
                     added: edition,
                     born: edition,
                     excused: Edition(0),
+                    unknown: Unknown::default(),
                 });
                 continue;
             };
@@ -346,7 +350,20 @@ pub(crate) mod tests {
 
     #[test]
     fn keys_of_later_versions_survive() {
-        let catalog: Catalog = serde_json::from_str(r#"{"troupes":[1],"standby":[2]}"#).unwrap();
-        assert!(serde_json::to_string(&catalog).unwrap().contains(r#""troupes":[1]"#));
+        let store = serde_json::json!({ "partitions": 1, "max_memory": 1 << 20, "later": 1 });
+        let service = |name, spec| serde_json::json!({ "name": name, "seat": name, "spec": spec, "edition": 1, "is_stopped": false, "later": 2 });
+        let services = [
+            service("a", serde_json::json!({ "store": store, "later": 3 })),
+            service("b", serde_json::json!({ "queue": { "later": 4 } })),
+        ];
+        let mut catalog: Catalog = serde_json::from_value(serde_json::json!({ "services": services, "later": 5 })).unwrap();
+        let entry = crate::language::read(b"[kv.a]\nlisten = 1").unwrap().remove(0);
+        catalog.set(&entry.name, &entry.spec, None).unwrap();
+        catalog.arrange().unwrap();
+        let text = serde_json::to_string(&catalog).unwrap();
+        assert!((1..=5).all(|number| text.contains(&format!(r#""later":{number}"#))), "{text}");
+        let world = crate::groups::world::World { catalog, ..crate::groups::place::tests::world("a") };
+        assert!(world.place(NodeId(1)).is_empty());
+        assert!(world.why_not(NodeId(1), &world.catalog.services[1]).unwrap().to_string().contains("queue"));
     }
 }

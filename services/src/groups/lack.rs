@@ -26,6 +26,8 @@ pub(crate) enum Lack {
     },
     /// See [`Means::obstacle`].
     Keeper(String),
+    /// The key of an option or a kind that only a later version knows.
+    Version(String),
     Label(String),
     Systemd,
     FileSystem,
@@ -52,7 +54,7 @@ impl Lack {
         match self {
             // The mounts of a new daemon appear a moment after its seats.
             Lack::FileSystem | Lack::Mount(_) | Lack::SameMount(_) => means.awaits_mounts,
-            Lack::User(_) | Lack::TriesCriu | Lack::Criu(_) | Lack::Library(_) | Lack::Unit(..) => true,
+            Lack::Version(_) | Lack::User(_) | Lack::TriesCriu | Lack::Criu(_) | Lack::Library(_) | Lack::Unit(..) => true,
             _ => false,
         }
     }
@@ -74,6 +76,7 @@ impl fmt::Display for Lack {
             }
             Lack::Keeper(why) | Lack::Criu(why) => f.write_str(why),
             Lack::Label(key) => write!(f, "has no label {key} (run 'pulsar node label')"),
+            Lack::Version(key) => write!(f, "may not know the option {key:?} (upgrade all nodes)"),
             Lack::Systemd => write!(f, "runs no systemd"),
             Lack::FileSystem => write!(f, "cannot mount the file system of its directory, which is deleted"),
             Lack::Mount(fs) => write!(f, "has no writable mount of {fs}"),
@@ -132,6 +135,8 @@ impl World {
             Lack::Systemd
         } else if let Err(lack) = self.mount(means, service) {
             lack
+        } else if let Some(key) = spec.unknown_key() {
+            Lack::Version(key.into())
         } else if means.survey.missing_users.contains(spec.user()) {
             Lack::User(spec.user().into())
         } else {

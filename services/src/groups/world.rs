@@ -6,7 +6,7 @@ use super::lock::Lock;
 use crate::checkpoints::report::Inside;
 use crate::messages::{Failures, Progress, ServiceState};
 use crate::store::Store;
-use crate::{Means, Name, store};
+use crate::{Means, Name, Unknown, store, unknown};
 use cluster::{Config, Incarnation, NodeId, VecMap};
 use node::Node;
 use node::failure::Outcome;
@@ -20,6 +20,7 @@ pub(crate) const CATALOG: &str = "catalog";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Offer {
     pub life: Incarnation,
+    #[serde(deserialize_with = "unknown::skip")]
     pub means: Means,
     /// Whether the daemon is stopping.
     pub is_closing: bool,
@@ -52,7 +53,9 @@ pub(crate) struct History {
 pub(crate) struct Record {
     pub owner: Option<(NodeId, Incarnation)>,
     pub term: Term,
+    #[serde(deserialize_with = "mark")]
     pub mark: Mark,
+    #[serde(deserialize_with = "unknown::skip")]
     pub progress: Progress,
     history: History,
     /// The catalog at the start of the term.
@@ -60,7 +63,15 @@ pub(crate) struct Record {
     /// The starts in earlier terms.
     starts: BTreeMap<Name, u64>,
     /// The state of each cell at its last checkpoint, in any term.
+    #[serde(deserialize_with = "unknown::skip")]
     checkpoints: BTreeMap<Name, Inside>,
+    #[serde(flatten)]
+    unknown: Unknown,
+}
+
+/// An unknown mark makes the successor wait longest.
+fn mark<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Mark, D::Error> {
+    unknown::or(from, Mark::Restarting)
 }
 
 impl Record {
@@ -113,6 +124,7 @@ impl Record {
             began: catalog.edition,
             starts: catalog.group(seat).map(|service| (service.name.clone(), self.starts(service))).collect(),
             checkpoints: catalog.group(seat).filter_map(|own| Some((own.name.clone(), self.checkpoint(own)?.clone()))).collect(),
+            unknown: self.unknown.clone(),
         }
     }
 
@@ -202,6 +214,30 @@ mod tests {
     use super::*;
     use crate::groups::catalog::tests::catalog;
     use crate::messages::Condition;
+
+    #[test]
+    fn unknown_variants_hide_only_themselves() {
+        let door = |kind| serde_json::json!([{ "name": "a", "born": 1, "address": "[::1]:1", "kind": kind }, null]);
+        let survey = serde_json::json!({ "units": { "a": "later", "b": "active" }, "criu": { "later": 1 }, "edition": 7 });
+        let means = serde_json::json!({ "allowed": ["root"], "survey": survey, "doors": [door("later"), door("troupe")] });
+        let Offer { means, .. } =
+            serde_json::from_value(serde_json::json!({ "life": 1, "is_closing": false, "means": means })).unwrap();
+        assert_eq!(
+            (means.allowed.len(), means.doors.len(), means.survey.units.len(), means.survey.edition),
+            (1, 1, 1, Edition(7))
+        );
+
+        let inside = serde_json::json!({ "phase": "later", "checkpoint_at": 9 });
+        let member = serde_json::json!({ "state": "later", "reason": "", "runs": 1, "starts": 1, "inside": inside });
+        let record = serde_json::json!({
+            "term": 3, "mark": "later", "progress": { "members": { "a": member } }, "checkpoints": { "a": inside }, "later": 1,
+        });
+        let (record, catalog): (Record, _) = (serde_json::from_value(record).unwrap(), catalog("a").unwrap());
+        assert!(record.mark == Mark::Restarting && !record.progress.is_idle());
+        let next = record.succeed((NodeId(1), Incarnation(1)), &catalog, &catalog.services[0].name);
+        assert_eq!((next.term, next.checkpoint(&catalog.services[0]).unwrap().checkpoint_at), (Term(4), Some(9)));
+        assert_eq!(serde_json::to_value(next).unwrap()["later"], 1);
+    }
 
     #[test]
     fn a_new_service_counts_its_own_starts() {

@@ -11,6 +11,7 @@ use crate::calls::{Incoming, Memory, Recall, Ticket};
 use crate::groups::catalog::Service;
 use crate::groups::resident::{Figures, Residence};
 use crate::journal::{Files, Journal, Reader, Volume, Writer};
+use crate::spec::StoreSpec;
 use crate::store::Store;
 use bytes::Bytes;
 use kv::script::Interpreter;
@@ -222,7 +223,7 @@ impl Owner<'_> {
         self.make_room(self.backlog.iter().take(count).map(|call| call.body.len() as u64).sum()).await;
         self.home.until_sure().await?;
         let (began, mut answers, mut record, mut bytes) = (Instant::now(), Vec::new(), Vec::new(), 0);
-        self.partition.bytes_max = self.home.spec(|spec| spec.store.unwrap_or_default().partition_bytes());
+        self.partition.bytes_max = self.home.spec(|spec| spec.store.as_ref().map_or(0, StoreSpec::partition_bytes));
         while !self.partition.advance(Millis(self.clock.0.0 + (began - self.clock.1).as_millis() as u64)) {
             tokio::task::yield_now().await;
         }

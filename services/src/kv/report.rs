@@ -28,7 +28,7 @@ impl World {
 
     /// Adds the partitions to the status of a store, which gets the state of its worst one.
     pub(crate) fn add_partitions(&self, whole: &Service, summary: &mut ServiceStatus) {
-        for (part, store) in self.catalog.parts(&whole.name).filter_map(|part| Some((part, part.spec.store?))) {
+        for (part, store) in self.catalog.parts(&whole.name).filter_map(|part| Some((part, part.spec.store.as_ref()?))) {
             let ServiceStatus { seat, state, node, term, reason, .. } = self.status_of(part);
             let Usage { keys, bytes, is_full, has_room } = self.usage(part).unwrap_or_default();
             match (summary.state, state) {

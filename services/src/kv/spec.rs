@@ -1,5 +1,6 @@
 //! The part of a description that concerns stores.
 
+use crate::Unknown;
 use crate::spec::{Mistake, Spec};
 use node::report::size::human;
 use serde::{Deserialize, Serialize};
@@ -9,26 +10,29 @@ const PARTITIONS_MAX: u16 = 64;
 const PARTITION_BYTES_MIN: u64 = 64 << 10;
 
 /// The size of a store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreSpec {
     /// The number of its partitions, which never changes.
     pub partitions: u16,
     /// The memory of all its keys. Each partition has an equal share.
     pub max_memory: u64,
+    /// The keys of later versions.
+    #[serde(flatten)]
+    pub unknown: Unknown,
 }
 
 impl Default for StoreSpec {
     fn default() -> StoreSpec {
-        StoreSpec { partitions: 1, max_memory: 256 << 20 }
+        StoreSpec { partitions: 1, max_memory: 256 << 20, unknown: Unknown::default() }
     }
 }
 
 impl StoreSpec {
-    pub(crate) fn partition_bytes(self) -> u64 {
+    pub(crate) fn partition_bytes(&self) -> u64 {
         self.max_memory / u64::from(self.partitions.max(1))
     }
 
-    pub(crate) fn check(self, spec: &Spec) -> Result<(), Mistake> {
+    pub(crate) fn check(&self, spec: &Spec) -> Result<(), Mistake> {
         Err(if spec.listen.is_none() {
             Mistake::new("", "it needs a port, such as listen = 6379")
         } else if !(1..=PARTITIONS_MAX).contains(&self.partitions) {

@@ -1,5 +1,6 @@
 //! The part of a description that concerns troupes.
 
+use crate::Unknown;
 use crate::spec::{Mistake, Spec, TIME_MAX};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -17,11 +18,20 @@ pub struct TroupeSpec {
     pub timeout: Duration,
     /// How long the seat of a dead node's member waits for that node.
     pub replace_after: Duration,
+    /// The keys of later versions.
+    #[serde(flatten)]
+    pub unknown: Unknown,
 }
 
 impl Default for TroupeSpec {
     fn default() -> TroupeSpec {
-        TroupeSpec { replicas: 3, spread: None, timeout: Duration::from_secs(10), replace_after: Duration::from_secs(30) }
+        TroupeSpec {
+            replicas: 3,
+            spread: None,
+            timeout: Duration::from_secs(10),
+            replace_after: Duration::from_secs(30),
+            unknown: Unknown::default(),
+        }
     }
 }
 

@@ -82,7 +82,10 @@ impl AddArgs {
         let AddArgs { name, listen, partitions, max_memory: Size(max_memory), password_file, on } = self;
         let refuse = |why: String| Failure::new(format!("store {name}: {why}"));
         let password = password_file.map(|path| spec::password(&name, &read_password(&path)?)).transpose().map_err(refuse)?;
-        let (store, on) = (StoreSpec { partitions, max_memory }, on.iter().map(|selector| selector.trim().into()).collect());
+        let (store, on) = (
+            StoreSpec { partitions, max_memory, ..StoreSpec::default() },
+            on.iter().map(|selector| selector.trim().into()).collect(),
+        );
         let spec = Spec { store: Some(store), listen: Some(listen), password, on, ..Spec::default() };
         let spec = spec.complete().map_err(|mistake| refuse(mistake.text))?;
         Ok(Order::Add(name, spec.into()))

@@ -120,7 +120,8 @@ impl AddArgs {
         let refuse = |why: String| Failure::new(format!("troupe {name}: {why}"));
         let password = password_file.map(|path| spec::password(&name, &read_password(&path)?)).transpose().map_err(refuse)?;
         let (dir, on) = (dir.as_deref().map(resolve).transpose()?, on.iter().map(|selector| selector.trim().into()).collect());
-        let (troupe, env) = (Some(TroupeSpec { replicas, spread, timeout, replace_after }), env.into_iter().collect());
+        let (troupe, env) =
+            (Some(TroupeSpec { replicas, spread, timeout, replace_after, ..TroupeSpec::default() }), env.into_iter().collect());
         let spec = Spec { troupe, listen, password, on, user, dir, env, command, ..Spec::default() };
         let spec = spec.complete().map_err(|mistake| refuse(mistake.text))?;
         Ok(Order::Add(name, spec.into()))
