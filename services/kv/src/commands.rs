@@ -82,7 +82,7 @@ pub(crate) fn check_arity(name: &str, arity: i8, words: &[Bytes]) -> Outcome<()>
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Access {
     Reads,
-    /// It changes the table, but takes no more memory.
+    /// It changes the table, and may run in a full one if it takes no more memory.
     Shrinks,
     Grows,
 }

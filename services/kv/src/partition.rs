@@ -5,11 +5,12 @@
 //!   up to its request are durable.
 //! - A key's end is an effect too. So no later owner, whose clock continues from the log, shows the key again.
 //! - All commands of a request see one moment.
+//! - A full partition never grows. No request or script takes it far beyond its limit.
 
-use crate::commands::{Access, Body, Call, Spec};
+use crate::commands::{Access, Body, Call, Reach, Spec};
 use crate::reply::{CROSS_SLOT, Outcome, Reply};
 use crate::script::Interpreter;
-use crate::table::{Effect, Key, Millis, Snapshot, Table, Value, Version};
+use crate::table::{Effect, Key, Millis, Point, Snapshot, Table, Value, Version};
 use crate::{Share, script};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -168,6 +169,20 @@ impl Partition {
         self.table.apply(effect);
     }
 
+    /// The effects from now on stay only if [`Partition::end`] says so.
+    pub(crate) fn begin(&mut self) -> (Point, usize) {
+        (self.table.point(), self.effects.len())
+    }
+
+    pub(crate) fn end(&mut self, (point, effects): (Point, usize), keeps: bool) {
+        if keeps {
+            self.table.keep(point);
+        } else {
+            self.table.undo(point);
+            self.effects.truncate(effects);
+        }
+    }
+
     /// The most that commands may do now.
     pub(crate) fn allows(&self) -> Access {
         match self.room {
@@ -209,11 +224,11 @@ impl Partition {
                 if commands.iter().any(|command| Spec::of(&command.words).is_ok_and(|spec| spec.access > allowed)) {
                     return vec![self.refusal()];
                 }
-                let (mut rested, ceiling) = (began, self.bytes_max.saturating_add(REPLY_BYTES_MAX as u64));
+                let mut rested = began;
                 for command in commands {
                     let is_script = Spec::of(&command.words).is_ok_and(|spec| matches!(spec.body, Body::Script));
-                    let reply = if is_script && (began.elapsed() >= SCRIPTS_TIME_MAX || self.bytes() > ceiling) {
-                        Reply::error("ERR the scripts of this transaction have used up its time or its memory")
+                    let reply = if is_script && began.elapsed() >= SCRIPTS_TIME_MAX {
+                        Reply::error("ERR the scripts of this transaction have used up its time")
                     } else {
                         self.run(command, *wall, allowed, REPLY_BYTES_MAX.saturating_sub(bytes), scripts).await
                     };
@@ -243,7 +258,7 @@ impl Partition {
                 let call = Call { partition: self, name, db: command.db, words: &command.words, wall };
                 Box::pin(script::run(call, allowed, scripts)).await
             }
-            spec => spec.and_then(|spec| self.run_plain(spec, command, wall, budget)),
+            spec => spec.and_then(|spec| self.run_plain(spec, command, (wall, budget), allowed)),
         };
         outcome.unwrap_or_else(|error| error)
     }
@@ -262,11 +277,21 @@ impl Partition {
         }
     }
 
-    pub(crate) fn run_plain(&mut self, spec: &Spec, command: &Command, wall: i64, budget: usize) -> Outcome {
+    pub(crate) fn run_plain(&mut self, spec: &Spec, command: &Command, (wall, budget): (i64, usize), allowed: Access) -> Outcome {
         let (Body::Plain(run) | Body::Blocking(run)) = spec.body else {
             return Err(Reply::error("ERR This Redis command is not allowed from script"));
         };
-        let reply = run(&mut Call { partition: self, name: spec.name, db: command.db, words: &command.words, wall })?;
+        // A command with two keys can make a new key, or a longer name.
+        let trial = (allowed < Access::Grows && spec.reach == Reach::First(2)).then(|| (self.bytes(), self.begin()));
+        let reply = run(&mut Call { partition: self, name: spec.name, db: command.db, words: &command.words, wall });
+        if let Some((before, point)) = trial {
+            let has_grown = self.bytes() > before;
+            self.end(point, !has_grown);
+            if has_grown {
+                return Err(self.refusal());
+            }
+        }
+        let reply = reply?;
         // The reply of a change may hold the only copy of what it has removed.
         if spec.access == Access::Reads && reply.size() > budget { Err(too_large()) } else { Ok(reply) }
     }

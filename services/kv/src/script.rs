@@ -37,6 +37,8 @@ pub enum Output {
     Command(Vec<Bytes>),
     /// The script has ended.
     Done(Vec<Token>),
+    /// The script has met a limit, does not compile, or needs something that only Redis has.
+    Failed(String),
 }
 
 /// A piece of a script's result. The result is flat, so that no message can make its reader recurse.
@@ -116,7 +118,10 @@ pub(crate) async fn run(mut call: Call<'_>, allowed: Access, scripts: &mut dyn I
     if call.name == "eval" && allowed > Access::Reads {
         load(&mut call, &source, scripts).await?;
     }
-    converse(&mut call, Input::Run(source, keys.into(), arguments.into()), allowed, scripts).await
+    let point = call.partition.begin();
+    let outcome = converse(&mut call, Input::Run(source, keys.into(), arguments.into()), allowed, scripts).await;
+    call.partition.end(point, outcome.is_ok());
+    outcome
 }
 
 /// Stores a script if it compiles, and returns its name.
@@ -126,30 +131,42 @@ async fn load(call: &mut Call<'_>, source: &Bytes, scripts: &mut dyn Interpreter
         if call.partition.allows() == Access::Reads {
             return Err(call.partition.refusal());
         }
-        if let error @ Reply::Error(_) = converse(call, Input::Check(source.clone()), Access::Reads, scripts).await? {
-            return Err(error);
-        }
+        converse(call, Input::Check(source.clone()), Access::Reads, scripts).await?;
         call.partition.apply(Effect::Script(sha.clone(), source.clone()));
     }
     Ok(sha)
 }
 
-/// Runs the commands of a script until it ends. A script that fails keeps its earlier effects, as in Redis.
+/// Runs the commands of a script until it ends. Its own error is a reply, and keeps its earlier effects, as in Redis. An `Err` is
+/// this store's doing, so the caller must take the effects back.
 async fn converse(call: &mut Call<'_>, mut input: Input, allowed: Access, scripts: &mut dyn Interpreter) -> Outcome {
-    let mut written = 0;
+    let ceiling = call.partition.bytes_max.saturating_add(parser::REQUEST_BYTES_MAX as u64).max(call.partition.bytes());
+    let (mut written, mut excess, mut was_refused) = (0, None, false);
     loop {
-        let command = match scripts.exchange(input).await.map_err(|why| Reply::error(format!("ERR {why}")))? {
+        let command = match scripts.exchange(input).await.unwrap_or_else(Output::Failed) {
             Output::Command(words) => Command { db: call.db, words },
-            Output::Done(tokens) => return assemble(tokens).ok_or_else(|| Reply::error("ERR the script's result is malformed")),
-        };
-        let size = parser::size_of(&command.words);
-        let reply = call.partition.admit(&command, allowed, REPLY_BYTES_MAX).and_then(|spec| {
-            written += if spec.access > Access::Reads { size } else { 0 };
-            if size > parser::REQUEST_BYTES_MAX || written > REPLY_BYTES_MAX {
-                return Err(Reply::error("ERR a script may write at most 64 MiB, in commands of at most 4 MiB"));
+            Output::Failed(why) => return Err(Reply::error(format!("ERR {why}"))),
+            Output::Done(tokens) => {
+                return match excess.map_or(Ok(assemble(tokens)), Err)? {
+                    None => Err(Reply::error("ERR the script's result is malformed")),
+                    Some(error @ Reply::Error(_)) if was_refused => Err(error),
+                    Some(reply) => Ok(reply),
+                };
             }
-            call.partition.run_plain(spec, &command, call.wall, REPLY_BYTES_MAX)
-        });
+        };
+        let (size, admitted) = (parser::size_of(&command.words), call.partition.admit(&command, allowed, REPLY_BYTES_MAX));
+        written += if admitted.as_ref().is_ok_and(|spec| spec.access > Access::Reads) { size } else { 0 };
+        if size > parser::REQUEST_BYTES_MAX || written > REPLY_BYTES_MAX {
+            excess = Some(Reply::error("ERR a script may write at most 64 MiB, in commands of at most 4 MiB"));
+        }
+        was_refused |= admitted.is_err();
+        // The interpreter cannot be stopped, so it gets the error for each further command.
+        let spec = excess.clone().map_or(admitted, Err);
+        let reply = spec.and_then(|spec| call.partition.run_plain(spec, &command, (call.wall, REPLY_BYTES_MAX), allowed));
+        was_refused |= reply.as_ref().is_err_and(|error| *error == call.partition.refusal());
+        if call.partition.bytes() > ceiling {
+            excess = Some(call.partition.refusal());
+        }
         input = Input::Reply(reply.unwrap_or_else(|error| error));
     }
 }

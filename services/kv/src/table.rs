@@ -4,12 +4,17 @@
 //! - The same effects give the same table, with the same order of keys, fields and members. So cursors survive a new owner.
 //! - No key is past its deadline, and no hash, list or set is empty.
 
+mod undo;
+
+pub(crate) use undo::Point;
+
 use crate::slots::crc16;
 use bytes::{Bytes, BytesMut};
 use indexmap::{IndexMap, IndexSet};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
+use undo::{Gap, Step, Undo};
 
 /// A copy of the table shares each shard until it changes.
 pub(crate) const SHARDS: usize = 1024;
@@ -154,6 +159,8 @@ pub(crate) struct Table {
     version: Version,
     /// The table knows nothing about the changes before this version.
     base: Version,
+    /// The changes since the outermost [`Point`].
+    undos: Option<Vec<Undo>>,
 }
 
 impl Default for Table {
@@ -168,6 +175,7 @@ impl Default for Table {
             now: Millis(0),
             version: Version(0),
             base: Version(0),
+            undos: None,
         }
     }
 }
@@ -231,11 +239,18 @@ impl Table {
             Effect::Set(key, text, deadline) => {
                 self.put(key, Entry { bytes: text.len(), value: Value::String(text), deadline, changed: self.version });
             }
-            Effect::Remove(key) => _ = self.remove(&key),
+            Effect::Remove(key) => self.remove(&key),
             Effect::Deadline(key, deadline) => {
-                self.get(&key).cloned().into_iter().for_each(|entry| self.put(key.clone(), Entry { deadline, ..entry }));
+                if let Some((old, changed)) = self.set_deadline(&key, deadline, self.version) {
+                    self.note(Undo::Deadline(key, old, changed));
+                }
             }
-            Effect::Rename(from, to) => self.remove(&from).into_iter().for_each(|entry| self.put(to.clone(), entry)),
+            Effect::Rename(from, to) => {
+                if let Some((gap, entry)) = self.take(&from) {
+                    let old = self.insert(to.clone(), Entry { changed: self.version, ..entry });
+                    self.note(Undo::Renamed(gap, to, old));
+                }
+            }
             Effect::Flush(db) => self.flush(db),
             Effect::Script(sha, source) => {
                 self.scripts.insert(sha, source);
@@ -258,21 +273,41 @@ impl Table {
     }
 
     fn put(&mut self, key: Key, entry: Entry) {
-        let (deadline, entry) = (entry.deadline, Entry { changed: self.version, ..entry });
-        self.bytes += KEY_BYTES + key.name.len() + entry.bytes;
-        self.counts[usize::from(key.db) % DATABASES] += 1;
-        if let Some(old) = Arc::make_mut(&mut self.shards[shard_of(&key)]).insert(key.clone(), entry) {
-            self.discount(key.clone(), &old);
-        }
-        self.deadlines.extend(deadline.map(|deadline| (deadline, key)));
+        let old = self.insert(key.clone(), entry);
+        self.note(Undo::Put(key, old));
     }
 
-    fn remove(&mut self, key: &Key) -> Option<Entry> {
+    fn remove(&mut self, key: &Key) {
+        if let Some((gap, entry)) = self.take(key) {
+            self.note(Undo::Removed(gap, entry));
+        }
+    }
+
+    /// Returns the entry that the new one replaces.
+    fn insert(&mut self, key: Key, entry: Entry) -> Option<Entry> {
+        let (deadline, shard) = (entry.deadline, Arc::make_mut(&mut self.shards[shard_of(&key)]));
+        self.bytes += KEY_BYTES + key.name.len() + entry.bytes;
+        self.counts[usize::from(key.db) % DATABASES] += 1;
+        let (index, old) = shard.insert_full(key, entry);
+        // The limit counts a name once, so the deadline must share its bytes.
+        let key = shard.keys()[index].clone();
+        old.iter().for_each(|old| self.discount(key.clone(), old));
+        self.deadlines.extend(deadline.map(|deadline| (deadline, key)));
+        old
+    }
+
+    fn take(&mut self, key: &Key) -> Option<(Gap, Entry)> {
         let shard = shard_of(key);
-        let (key, entry) = Arc::make_mut(&mut self.shards[shard]).swap_remove_entry(key)?;
-        self.removals[shard] = self.version;
-        self.discount(key, &entry);
-        Some(entry)
+        let (index, key, entry) = Arc::make_mut(&mut self.shards[shard]).swap_remove_full(key)?;
+        let removal = std::mem::replace(&mut self.removals[shard], self.version);
+        self.discount(key.clone(), &entry);
+        Some((Gap { key, index, changed: entry.changed, removal }, entry))
+    }
+
+    /// Returns the deadline and the version that the key had.
+    fn set_deadline(&mut self, key: &Key, deadline: Option<Millis>, changed: Version) -> Option<(Option<Millis>, Version)> {
+        let new = Entry { deadline, changed, ..self.get(key)?.clone() };
+        self.insert(key.clone(), new).map(|old| (old.deadline, old.changed))
     }
 
     fn discount(&mut self, key: Key, entry: &Entry) {
@@ -286,7 +321,7 @@ impl Table {
     fn flush(&mut self, db: Option<u8>) {
         for shard in 0..SHARDS {
             let keys = self.shards[shard].keys().rev().filter(|key| db.is_none_or(|db| key.db == db));
-            Vec::from_iter(keys.cloned()).iter().for_each(|key| _ = self.remove(key));
+            Vec::from_iter(keys.cloned()).iter().for_each(|key| self.remove(key));
             if self.shards[shard].is_empty() && self.shards[shard].capacity() > 0 {
                 self.shards[shard] = Shard::default();
             }
@@ -299,21 +334,27 @@ impl Table {
             self.put(key.clone(), Entry { value: empty(), deadline: None, changed: self.version, bytes: 0 });
         }
         let Some(entry) = Arc::make_mut(&mut self.shards[shard_of(&key)]).get_mut(&key) else { return };
-        let (added, removed) = change(&mut entry.value, effect);
+        let (mut steps, is_noted) = (Vec::new(), self.undos.is_some());
+        let (added, removed) = change(&mut entry.value, effect, &mut |step| steps.extend(is_noted.then_some(step)));
+        let undo = Undo::Edited(key.clone(), steps, entry.bytes, entry.changed);
         (entry.bytes, entry.changed) = (entry.bytes + added - removed, self.version);
         self.bytes = self.bytes + added - removed;
-        if entry.value.is_void() {
-            self.remove(&key);
-        } else if removed > added {
+        let is_void = entry.value.is_void();
+        if removed > added {
             entry.value.shrink();
+        }
+        self.note(undo);
+        if is_void {
+            self.remove(&key);
         }
     }
 }
 
 /// Returns the memory that an effect has added to a value, and the memory that it has freed.
-fn change(value: &mut Value, effect: Effect) -> (usize, usize) {
+fn change(value: &mut Value, effect: Effect, note: &mut dyn FnMut(Step)) -> (usize, usize) {
     match (value, effect) {
         (Value::String(text), Effect::Append(_, more)) => {
+            note(Step::Grown(text.len()));
             let mut whole = BytesMut::from(std::mem::take(text));
             whole.extend_from_slice(&more);
             *text = whole.freeze();
@@ -321,39 +362,61 @@ fn change(value: &mut Value, effect: Effect) -> (usize, usize) {
         }
         (Value::Hash(fields), Effect::SetFields(_, words)) => {
             let fields = Arc::make_mut(fields);
-            let set = |pair: &[Bytes]| Some(weight(&pair[0]) + weight(&fields.insert(pair[0].clone(), pair[1].clone())?));
+            note(Step::Grown(fields.len()));
+            let set = |pair: &[Bytes]| {
+                let (index, old) = fields.insert_full(pair[0].clone(), pair[1].clone());
+                let freed = weight(&pair[0]) + weight(old.as_ref()?);
+                note(Step::Replaced(index, old?));
+                Some(freed)
+            };
             (words.iter().map(weight).sum(), words.chunks_exact(2).filter_map(set).sum())
         }
         (Value::Hash(fields), Effect::RemoveFields(_, names)) => {
             let fields = Arc::make_mut(fields);
-            (0, names.iter().filter_map(|name| Some(weight(name) + weight(&fields.swap_remove(name)?))).sum())
+            let remove = |name: &Bytes| {
+                let (index, name, old) = fields.swap_remove_full(name)?;
+                let freed = weight(&name) + weight(&old);
+                note(Step::Left(index, name, Some(old)));
+                Some(freed)
+            };
+            (0, names.iter().filter_map(remove).sum())
         }
         (Value::Set(members), Effect::AddMembers(_, new)) => {
             let members = Arc::make_mut(members);
+            note(Step::Grown(members.len()));
             (new.iter().filter(|member| members.insert((*member).clone())).map(weight).sum(), 0)
         }
         (Value::Set(members), Effect::RemoveMembers(_, old)) => {
             let members = Arc::make_mut(members);
-            (0, old.iter().filter(|member| members.swap_remove(*member)).map(weight).sum())
+            let remove = |member: &Bytes| {
+                let (index, own) = members.swap_remove_full(member)?;
+                note(Step::Left(index, own, None));
+                Some(weight(member))
+            };
+            (0, old.iter().filter_map(remove).sum())
         }
         (Value::List(items), Effect::Push(_, end, new)) => {
             let (items, added) = (Arc::make_mut(items), new.iter().map(weight).sum());
+            note(Step::Pushed(end, new.len()));
             new.into_iter().for_each(|item| end.push(items, item));
             (added, 0)
         }
         (Value::List(items), Effect::Pop(_, end, count)) => {
             let items = Arc::make_mut(items);
-            (0, std::iter::from_fn(|| end.pop(items)).take(count).map(|item| weight(&item)).sum())
+            let popped = std::iter::from_fn(|| end.pop(items)).take(count).inspect(|item| note(Step::Popped(end, item.clone())));
+            (0, popped.map(|item| weight(&item)).sum())
         }
         (Value::List(items), Effect::RemoveItems(_, end, count, value)) => {
-            let (items, mut kept, mut removed) = (Arc::make_mut(items), Vec::new(), 0);
-            while removed < count
+            let (items, mut kept, mut depths) = (Arc::make_mut(items), Vec::new(), Vec::new());
+            while depths.len() < count
                 && let Some(item) = end.pop(items)
             {
-                if item == value { removed += 1 } else { kept.push(item) }
+                if item == value { depths.push(kept.len()) } else { kept.push(item) }
             }
             kept.into_iter().rev().for_each(|item| end.push(items, item));
-            (0, removed * weight(&value))
+            let freed = depths.len() * weight(&value);
+            note(Step::Sifted(end, depths, value));
+            (0, freed)
         }
         _ => (0, 0),
     }

@@ -250,6 +250,40 @@ async fn scripts_convert_as_in_redis() {
     assert_eq!(store.ask(&format!("script load 'return 1';evalsha {sha} 0")).await, format!("$40 {sha} :1"));
 }
 
+#[tokio::test]
+async fn a_full_store_makes_no_longer_name() {
+    let mut store = Store::new(1);
+    store.ask("rpush aa 1 2;rpush bb 3").await;
+    store.first().bytes_max = 1;
+    let before = store.first().bytes();
+    let replies = store
+        .ask("rename aa aaa;renamenx aa aaa;lmove aa c left left;eval \"return redis.call('rpoplpush', 'aa', 'c')\" 0")
+        .await;
+    assert_eq!((replies.matches("-OOM").count(), store.first().bytes()), (4, before), "{replies}");
+    assert_eq!(store.ask("rpoplpush aa bb;rename aa a").await, "$1 2 +OK");
+}
+
+#[tokio::test]
+async fn only_own_errors_keep_earlier_changes() {
+    let cases = [
+        ("error('mine')", "$1 1"),
+        ("redis.call('lpop', 'a')", "$1 1"),
+        ("redis.pcall('zadd', 'z', 1, 'x')", "$1 1"),
+        ("pcall(function() return cjson end)", "$1 1"),
+        ("cjson.decode('1')", "$-1"),
+        ("redis.setresp(3)", "$-1"),
+        ("redis.call('zadd', 'z', 1, 'x')", "$-1"),
+        ("string.rep('x', 2^28)", "$-1"),
+        ("for i = 1, 9 do redis.pcall('set', i, string.rep('x', 2^20)) end", "$-1"),
+    ];
+    for (end, expected) in cases {
+        let mut store = Store::new(1);
+        store.first().bytes_max = 1 << 20;
+        let replies = store.ask(&format!("eval \"redis.call('set', 'a', 1) {end}\" 0;get a")).await;
+        assert!(replies.ends_with(expected), "{end}: {replies}");
+    }
+}
+
 /// Any command with any short words.
 fn commands() -> impl Strategy<Value = String> {
     // A blocked command would end the session, because no further input can come.
@@ -259,6 +293,27 @@ fn commands() -> impl Strategy<Value = String> {
     let command = (prop::sample::select(names), "[ab]", prop::collection::vec(word, 0..5));
     let commands = prop::collection::vec(command.prop_map(|(name, key, words)| format!("{name} {key} {}", words.join(" "))), 200);
     commands.prop_map(|commands| commands.join(";"))
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(12))]
+
+    #[test]
+    fn an_undo_leaves_no_trace(first in commands(), second in commands()) {
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(async {
+            // Equal names of two databases share a shard, so the order within a shard shows too.
+            let (mut store, mut plain) = (Store::new(1), Store::new(1));
+            let filled = "del a b;rpush a 0 1 a 1 b 1 2;hset b 0 0 1 1 a a b b;select 1;sadd a 0 1 2 a b;set b 1 ex 9";
+            for (before, undone) in [(&*first, &*second), (filled, &*first), (filled, &format!("select 1;{second}"))] {
+                tokio::join!(store.ask(before), plain.ask(before));
+                let point = store.first().begin();
+                store.ask(&undone.replace("script", "echo").replace("eval", "echo")).await;
+                store.first().end(point, false);
+                assert_eq!(format!("{:?}", store.first().table()), format!("{:?}", plain.first().table()));
+                assert_eq!(store.first().take_effects(), plain.first().take_effects());
+            }
+        });
+    }
 }
 
 proptest! {

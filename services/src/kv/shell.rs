@@ -108,7 +108,7 @@ impl Interpreter for Process {
                     Ok(output)
                 }
                 None => {
-                    Err("the script was ended, because it took more than 1 s or too much memory; its earlier changes stay".into())
+                    Err("the script was ended, because it took more than 1 s or too much memory; it has changed nothing".into())
                 }
             }
         })

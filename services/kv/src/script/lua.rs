@@ -13,7 +13,8 @@ const MEMORY_BYTES_MAX: usize = 128 << 20;
 /// The memory of a token, beside its text.
 const TOKEN_BYTES: usize = 32;
 
-/// Hides what reaches files or loads byte code, and returns a function that runs a script with globals of its own.
+/// Hides what reaches files or loads byte code, and returns a function that runs a script with globals of its own. A second
+/// result of that function is a failure that Redis might not have had.
 const PRELUDE: &str = r#"
 local setfenv, pcall, error, type, tostring, setmetatable, shared = setfenv, pcall, error, type, tostring, setmetatable, _G
 local command = redis.pcall
@@ -44,7 +45,10 @@ getmetatable("").__metatable = false
 return function(script, keys, arguments)
     local has_ended, result = pcall(setfenv(script, setmetatable({ KEYS = keys, ARGV = arguments }, globals)))
     if has_ended or type(result) == "table" and result.err then return result end
-    return { err = "ERR " .. tostring(result) }
+    local text = tostring(result)
+    local is_lacking = text:find("nonexistent global variable", 1, true) or text:find("attempt to call field", 1, true)
+    if is_lacking or text == "not enough memory" then return nil, text end
+    return { err = "ERR " .. text }
 end
 "#;
 
@@ -61,19 +65,18 @@ pub fn serve(exchange: impl FnMut(Output) -> Option<Input> + 'static) -> Result<
         _ => Reply::error("ERR the partition is gone"),
     })
     .map_err(|error| error.to_string())?;
-    let mut tokens = Vec::new();
+    let mut output = Output::Done(Vec::new());
     loop {
-        let input = exchange.borrow_mut()(Output::Done(std::mem::take(&mut tokens)));
-        let Some(input) = input else { return Ok(()) };
+        let (Some(input), mut tokens) = (exchange.borrow_mut()(output), Vec::new()) else { return Ok(()) };
         let ended = run(&lua, &runner, input).and_then(|value| flatten(&value, 0, &mut tokens, &mut 0));
-        if let Err(error) = ended {
-            let text = match error {
-                mlua::Error::SyntaxError { message, .. } => format!("Error compiling script (new function): {message}"),
-                mlua::Error::RuntimeError(message) => message,
-                other => other.to_string(),
-            };
-            tokens = vec![Token::Error(format!("ERR {text}"))];
-        }
+        output = match ended {
+            Ok(()) => Output::Done(tokens),
+            Err(mlua::Error::SyntaxError { message, .. }) => {
+                Output::Failed(format!("Error compiling script (new function): {message}"))
+            }
+            Err(mlua::Error::RuntimeError(message)) => Output::Failed(message),
+            Err(other) => Output::Failed(other.to_string()),
+        };
         // Lua 5.1 does not collect when it meets its limit, so one script's garbage would make the next one fail.
         if lua.used_memory() > MEMORY_BYTES_MAX / 8 {
             lua.gc_collect().map_err(|error| error.to_string())?;
@@ -112,7 +115,11 @@ fn run(lua: &Lua, runner: &Function, input: Input) -> mlua::Result<Value> {
     let list = |words: Vec<Bytes>| to_lua(lua, Reply::Array(Reply::values(&words)));
     match input {
         Input::Check(source) => compile(&source).map(|_| Value::Nil),
-        Input::Run(source, keys, arguments) => runner.call((compile(&source)?, list(keys)?, list(arguments)?)),
+        Input::Run(source, keys, arguments) => {
+            let (value, failure): (Value, Option<mlua::String>) =
+                runner.call((compile(&source)?, list(keys)?, list(arguments)?))?;
+            failure.map_or(Ok(value), |text| Err(mlua::Error::runtime(text.to_string_lossy())))
+        }
         Input::Reply(_) => Err(mlua::Error::runtime("no script waits for a reply")),
     }
 }

@@ -138,7 +138,7 @@ fn scripts_run_as_nobody_within_limits() {
     for endless in ["while\ttrue\tdo\tend", "string.find(string.rep('a',9999),string.rep('a*',99)..'b')"] {
         assert!(caller.ask(&format!("eval redis.call('incr',KEYS[1])\t{endless} 1 a")).contains("more than 1 s"));
     }
-    assert_eq!(caller.ask("eval return\tredis.call('get',KEYS[1]) 1 a"), "3");
+    assert_eq!(caller.ask("eval return\tredis.call('get',KEYS[1]) 1 a"), "1");
 }
 
 #[test]
