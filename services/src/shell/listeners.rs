@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
-use std::net::Shutdown;
+use std::net::{Ipv4Addr, Ipv6Addr, Shutdown};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -151,8 +151,9 @@ impl Listeners {
     /// See [`crate::Machine::listen`].
     pub(super) fn listen(&self, doors: &[Door], services: &Arc<Services>) -> Vec<Option<String>> {
         let (mut open, mut inherited) = (self.open.lock(), std::mem::take(&mut *self.inherited.lock()));
-        open.iter().filter(|(door, _)| !doors.contains(door)).for_each(|(_, door)| door.close());
-        open.retain(|door, _| doors.contains(door));
+        let is_wanted = |door: &Door| doors.iter().any(|own| own == door || over_ipv6(own).as_ref() == Some(door));
+        open.iter().filter(|(door, _)| !is_wanted(door)).for_each(|(_, door)| door.close());
+        open.retain(|door, _| is_wanted(door));
         let mut ensure = |door: &Door| {
             if !open.contains_key(door) {
                 let (mut listener, mut clients) = (None, Vec::new());
@@ -169,8 +170,16 @@ impl Listeners {
             }
             io::Result::Ok(())
         };
-        doors.iter().map(|door| ensure(door).err().map(|error| error.to_string())).collect()
+        // A machine may have no IPv6.
+        let both = |door: &Door| ensure(door).map(|()| drop(over_ipv6(door).as_ref().map(&mut ensure)));
+        doors.iter().map(both).map(|opened| opened.err().map(|error| error.to_string())).collect()
     }
+}
+
+/// The second address of `localhost`. Some clients try no other.
+fn over_ipv6(door: &Door) -> Option<Door> {
+    (door.address.ip() == Ipv4Addr::LOCALHOST)
+        .then(|| Door { address: (Ipv6Addr::LOCALHOST, door.address.port()).into(), ..door.clone() })
 }
 
 fn bind(door: &Door) -> io::Result<TcpListener> {
