@@ -6,7 +6,8 @@
 //! Invariants:
 //! - Each attempt names a term, and only that term's owner acts on it. Only the answer to the newest attempt's term counts. So an
 //!   answer that has needed no log cannot be contradicted by another attempt.
-//! - All queues are bounded. A full one drops what arrives, and the caller repeats it.
+//! - All queues are bounded. Callers and stores wait for room in an outbox. Any other full queue drops what arrives, and the
+//!   caller repeats it.
 //!
 //! Excludes: the meaning of calls.
 
@@ -32,6 +33,8 @@ use tokio::time::{Instant, sleep};
 
 /// The pause before a call is repeated after a refusal, or after the end of a session.
 const SOON: Duration = Duration::from_millis(50);
+/// The pause between two looks at a full outbox.
+pub(crate) const ROOM_AGAIN: Duration = Duration::from_millis(5);
 /// The first pause before a call is repeated after silence. It doubles.
 const LATER: Duration = Duration::from_secs(3);
 /// The size of the calls that may wait for the owners on one node, and the least size that a call counts for.
@@ -158,6 +161,10 @@ impl Calls {
     /// Returns the owner's answer. `None` if the seat is gone, or no answer comes in time. The call may have had its effect then.
     pub(crate) async fn call(self: &Arc<Self>, seat: &Name, born: Edition, body: Bytes, patience: Duration) -> Option<Bytes> {
         let ((done, answer), now) = (oneshot::channel(), Instant::now());
+        let owner = || Some(self.state.lock().lines.get(seat)?.route.owner?.0);
+        while owner().is_some_and(|node| !self.has_room(node)) && now.elapsed() < patience {
+            sleep(ROOM_AGAIN).await;
+        }
         let notes = {
             let State { lines, last_number, is_ticking } = &mut *self.state.lock();
             let line = lines.get_mut(seat).filter(|line| line.route.born == born)?;
@@ -197,6 +204,11 @@ impl Calls {
         inboxes.retain(|_, (_, sender)| !sender.is_closed());
         inboxes.insert(seat.clone(), (term, sender));
         inbox
+    }
+
+    /// Whether further notes would reach a node. A lost one costs its caller seconds.
+    pub(crate) fn has_room(&self, to: NodeId) -> bool {
+        self.post.has_room(to)
     }
 
     pub(crate) fn answer(self: &Arc<Self>, call: &Incoming, body: Bytes) {

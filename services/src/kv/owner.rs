@@ -7,13 +7,14 @@
 //! - Only a turn that has room in the journal changes the table.
 
 use super::report::Usage;
-use crate::calls::{Incoming, Memory, Recall, Ticket};
+use crate::calls::{Incoming, Memory, ROOM_AGAIN, Recall, Ticket};
 use crate::groups::catalog::Service;
 use crate::groups::resident::{Figures, Residence};
 use crate::journal::{Files, Journal, Reader, Volume, Writer};
 use crate::spec::StoreSpec;
 use crate::store::Store;
 use bytes::Bytes;
+use cluster::NodeId;
 use kv::script::Interpreter;
 use kv::{Effect, Key, Millis, Partition, Request, Room, Share, Snapshot, Work};
 use node::failure::{Context, Outcome};
@@ -115,6 +116,8 @@ struct Owner<'a> {
     /// The partition's time at a moment of this term.
     clock: (Millis, Instant),
     backlog: VecDeque<Incoming>,
+    /// The calls whose nodes take no further answers now, by their numbers. So a repeated one counts once.
+    deferred: BTreeMap<NodeId, BTreeMap<u64, Incoming>>,
     waiters: Vec<Waiter>,
     upkeep: Upkeep,
     /// The moment of the last compaction that has failed, and the size of its data.
@@ -143,6 +146,7 @@ pub(crate) async fn own(home: &Residence<'_>) -> Outcome<Infallible> {
         journal,
         scripts: services.machine.interpreter(),
         backlog: VecDeque::new(),
+        deferred: BTreeMap::new(),
         waiters: Vec::new(),
         upkeep: Upkeep::Freeing,
         failure: None,
@@ -155,7 +159,8 @@ pub(crate) async fn own(home: &Residence<'_>) -> Outcome<Infallible> {
             if flushed >= GATHER.0 {
                 owner.gather(&mut inbox, flushed).await;
             }
-            let next = owner.waiters.iter().map(|waiter| waiter.until).fold(Instant::now() + TICK, Instant::min);
+            let pause = if owner.deferred.is_empty() { TICK } else { ROOM_AGAIN };
+            let next = owner.waiters.iter().map(|waiter| waiter.until).fold(Instant::now() + pause, Instant::min);
             let mut calls = Vec::new();
             tokio::select! {
                 biased;
@@ -218,6 +223,11 @@ impl Owner<'_> {
 
     /// Returns the number of calls that have waited for a flush.
     async fn turn(&mut self) -> Outcome<usize> {
+        let calls = &self.home.services.calls;
+        for (_, deferred) in self.deferred.iter_mut().filter(|(node, _)| calls.has_room(**node)) {
+            std::mem::take(deferred).into_values().rev().for_each(|call| self.backlog.push_front(call));
+        }
+        self.deferred.retain(|_, deferred| !deferred.is_empty());
         let sizes = self.backlog.iter().scan(0, |sum, call| Some(std::mem::replace(sum, *sum + call.body.len())));
         let count = sizes.take_while(|before| *before < TURN.2).count();
         self.make_room(self.backlog.iter().take(count).map(|call| call.body.len() as u64).sum()).await;
@@ -230,7 +240,9 @@ impl Owner<'_> {
         self.log_effects(&mut record);
         for _ in 0..count {
             let Some(call) = self.backlog.pop_front() else { break };
-            if let Some((call, answer)) = self.perform(call, &mut record).await {
+            if !calls.has_room(call.ticket.caller.node) {
+                self.deferred.entry(call.ticket.caller.node).or_default().insert(call.ticket.number, call);
+            } else if let Some((call, answer)) = self.perform(call, &mut record).await {
                 bytes += answer.len();
                 answers.push((call, answer));
             }
