@@ -20,6 +20,10 @@ use std::path::{Path, PathBuf};
 
 /// The subdirectory in which a restore gathers the contents of files.
 const STAGING: &str = ".pulsar-restore";
+/// The subdirectory that keeps the files which others have added while the service was stopped.
+const ASIDE: &str = ".pulsar-aside";
+/// The number of files that a restore names in the log.
+const NAMES_MAX: usize = 20;
 /// A restore compares files in pieces of this size.
 const PIECE_BYTES: usize = 256 << 10;
 
@@ -223,14 +227,42 @@ impl Restore<'_> {
         written.map_err(self.dir.cannot("write a copy of", name))
     }
 
-    /// Makes the directory equal to the list.
-    pub(super) fn finish(self) -> io::Result<()> {
-        self.replace()?;
+    /// Makes the directory equal to the list. Returns lines for the log about the files that this has taken back.
+    ///
+    /// `is_last`: the program has not run since the list, so all newer files are somebody else's.
+    pub(super) fn finish(self, is_last: bool) -> io::Result<Vec<String>> {
+        let mut lines = if is_last { self.move_aside()? } else { Vec::new() };
+        lines.extend(self.replace()?);
+        if lines.len() > NAMES_MAX {
+            let rest = lines.drain(NAMES_MAX..).count();
+            lines.push(format!("{rest} further files are taken back"));
+        }
         self.dir.remove_staging();
-        self.dir.describe(self.wanted)
+        self.dir.describe(self.wanted).map(|()| lines)
     }
 
-    fn replace(&self) -> io::Result<()> {
+    fn is_new(&self, name: &Vec<u8>) -> bool {
+        !self.wanted.contains_key(name) && !Path::new(OsStr::from_bytes(name)).starts_with(ASIDE)
+    }
+
+    fn move_aside(&self) -> io::Result<Vec<String>> {
+        let dir = self.dir;
+        let (present, _user) = (dir.list()?, dir.act());
+        let place = (1..)
+            .map(|number| format!("{ASIDE}/{number}"))
+            .find(|place| !present.contains_key(place.as_bytes()) && !self.wanted.contains_key(place.as_bytes()));
+        let (place, mut lines) = (PathBuf::from(place.unwrap_or_default()), Vec::new());
+        // The entries of a directory move with it.
+        for name in present.keys().filter(|name| self.is_new(name) && dir.path(name).symlink_metadata().is_ok()) {
+            let (from, to) = (OsStr::from_bytes(name), place.join(OsStr::from_bytes(name)));
+            let made = fs::create_dir_all(dir.root.join(to.parent().unwrap_or(&place)));
+            made.and_then(|()| fs::rename(dir.path(name), dir.root.join(&to))).map_err(dir.cannot("move aside", name))?;
+            lines.push(format!("{from:?} is newer than the checkpoint, and has moved to {to:?}"));
+        }
+        Ok(lines)
+    }
+
+    fn replace(&self) -> io::Result<Vec<String>> {
         let dir = self.dir;
         let (present, _user) = (dir.list()?, dir.act());
         for (name, _) in self.missing.iter().filter(|(_, entry)| entry.kind == Kind::File) {
@@ -243,12 +275,17 @@ impl Restore<'_> {
         let must_go = |name: &Vec<u8>, entry: &Entry| match self.missing.get(name) {
             // The rename replaces it in one step.
             Some(wanted) => wanted.kind != Kind::File || entry.kind == Kind::Directory,
-            None => !self.wanted.contains_key(name),
+            None => self.is_new(name),
         };
         for (name, entry) in present.iter().rev().filter(|(name, entry)| must_go(name, entry)) {
             let remove = if entry.kind == Kind::Directory { fs::remove_dir_all } else { fs::remove_file };
             remove(dir.path(name)).map_err(dir.cannot("remove", name))?;
         }
+        let line = |name: &Vec<u8>| match OsStr::from_bytes(name) {
+            path if self.missing.contains_key(name) => Some(format!("{path:?} returns to the checkpoint")),
+            path => self.is_new(name).then(|| format!("{path:?} is newer than the checkpoint, and is deleted")),
+        };
+        let lines = present.keys().filter_map(line).collect();
         let (links, others): (Vec<_>, Vec<_>) = self.missing.iter().partition(|(_, entry)| matches!(entry.kind, Kind::Link(_)));
         for (name, entry) in others.into_iter().chain(links) {
             let path = dir.path(name);
@@ -267,7 +304,7 @@ impl Restore<'_> {
             };
             made.map_err(dir.cannot("make", name))?;
         }
-        Ok(())
+        Ok(lines)
     }
 }
 
@@ -289,12 +326,19 @@ mod tests {
         for _ in 0..2 {
             let restore = dir.prepare(&wanted, &BTreeSet::new()).unwrap();
             [b"b".to_vec(), b"same".to_vec()].iter().for_each(|name| restore.fill(name, 0, b"old\nmore").unwrap());
-            restore.finish().unwrap();
+            restore.finish(false).unwrap();
         }
         run("grep -q same same; test ! -e .pulsar-restore");
         let facts = |entries: Entries| Vec::from_iter(entries.into_iter().map(|(name, e)| (name, e.kind, e.mode, e.modified)));
         assert_eq!(dir.list().unwrap()[&b"b"[..]].stamp.0, wanted[&b"b"[..]].stamp.0, "a changed file keeps its inode");
         assert_eq!(facts(dir.list().unwrap()), facts(wanted));
         assert_eq!(fs::read(root.path().join("d/a")).unwrap(), b"old\n");
+
+        let wanted = dir.list().unwrap();
+        run("mkdir d/new; echo mine >d/new/results");
+        let lines = dir.prepare(&wanted, &BTreeSet::new()).unwrap().finish(true).unwrap();
+        assert!(lines.len() == 1 && lines[0].contains("d/new"), "{lines:?}");
+        dir.prepare(&wanted, &BTreeSet::new()).unwrap().finish(false).unwrap();
+        run("grep -q mine .pulsar-aside/1/d/new/results; test ! -e d/new");
     }
 }

@@ -6,7 +6,7 @@
 //! - A packet leaves only when a checkpoint is durable that has begun after it.
 
 use super::criu::Criu;
-use super::directory::{Directory, Entries, Kind, Restore};
+use super::directory::{Directory, Entries, Kind};
 use super::hold::{Queues, Rules};
 use super::inspect::{Bounds, Findings, Lock, fingerprint, is_deserted};
 use super::job::Job;
@@ -264,7 +264,8 @@ impl<'a> Cell<'a> {
     }
 
     fn restore(&mut self, criu: &Criu, commit: &Commit) -> io::Result<Option<Job>> {
-        let manifest: Manifest = postcard::from_bytes(&commit.manifest).map_err(io::Error::other)?;
+        let (manifest, rest): (Manifest, _) = postcard::take_from_bytes(&commit.manifest).map_err(io::Error::other)?;
+        let is_last = postcard::from_bytes(rest).unwrap_or(false);
         if let Some((path, _)) = commit.libraries.iter().find(|(path, known)| fingerprint(path) != **known) {
             return Err(io::Error::other(format!("this node has another version of {path:?}")));
         }
@@ -294,7 +295,9 @@ impl<'a> Cell<'a> {
             }
         }
         images.into_values().try_for_each(|(file, size)| file.set_len(size))?;
-        dir.into_iter().try_for_each(Restore::finish)?;
+        for line in dir.map(|dir| dir.finish(is_last)).transpose()?.into_iter().flatten() {
+            eprintln!("pulsar: {line}");
+        }
         lend_stderr(&self.plan.user)?;
         let retake = || manifest.locks.iter().try_for_each(|lock| lock.retake(manifest.pid));
         let restore = || criu.restore(manifest.pid, &[(&manifest.output, io::stderr().as_fd())], retake);
@@ -479,7 +482,8 @@ impl<'a> Cell<'a> {
 
     /// Sends the rest of a checkpoint, and waits until it is durable.
     fn commit(&mut self, mut draft: Draft, stage: Stage, next_in: Option<Duration>) -> io::Result<()> {
-        let manifest = postcard::to_stdvec(&draft.manifest).map_err(io::Error::other)?.into();
+        // Older cells ignore the flag for the last checkpoint.
+        let manifest = postcard::to_stdvec(&(&draft.manifest, must_end())).map_err(io::Error::other)?.into();
         draft.send(Some(Commit { stage, manifest, libraries: self.libraries.clone(), next_in }), &mut self.daemon)?;
         let answer = loop {
             while let Some(queues) = self.queues.as_mut().filter(|_| stage == Stage::Alive && !self.daemon.has_message()) {
