@@ -1,11 +1,12 @@
 #!/bin/bash
-# Gets what only some tests need from Debian's archive, into a directory of its own: `fetch.sh criu|redis-tests DIR`. It installs
-# nothing, and uses the mirror that this machine has.
+# Gets what only some tests need into a directory of its own: `fetch.sh criu|redis-tests|kv-clients DIR`. It installs
+# nothing, and uses the mirrors that this machine has.
 #
 #   criu         DIR/bin/criu, with its libraries. The versions before 4.2.1 fail on recent kernels, so it comes from a newer suite
 #   redis-tests  DIR/redis-tests, the test suite of Redis 7.0
+#   kv-clients   DIR/kv-clients, the libraries of docs/kv.md, from PyPI and npm
 set -euo pipefail
-[ $# = 2 ] || { echo "usage: $0 criu|redis-tests DIR" >&2; exit 2; }
+[ $# = 2 ] || { echo "usage: $0 criu|redis-tests|kv-clients DIR" >&2; exit 2; }
 dir=$(realpath -m "$2") work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 # shellcheck disable=SC2016
@@ -35,5 +36,12 @@ case $1 in
         dpkg-source --no-check -x "$work"/redis_*.dsc "$work/redis" >/dev/null
         mkdir -p "$dir/redis-tests"
         cp -r "$work/redis/tests" "$dir/redis-tests" ;;
+    kv-clients)
+        python3 -m pip install -q --target "$work/clients/python" redis==8.2.1 Django==5.2.20 django-redis==7.0.0 \
+            Flask-Session==0.8.0 limits==5.8.0
+        npm install --silent --ignore-scripts --prefix "$work/clients" redis@6.4.0 ioredis@6.2.0 connect-redis@9.0.0 \
+            express-session@1.19.0 rate-limiter-flexible@11.7.1 redlock@4.2.0
+        mkdir -p "$dir"
+        mv -T "$work/clients" "$dir/kv-clients" ;;
     *) echo "$0: $1 is unknown" >&2; exit 2 ;;
 esac

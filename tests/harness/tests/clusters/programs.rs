@@ -81,6 +81,7 @@ scripts! { "long: needs programs that take minutes to install":
     postgres_outlives_its_nodes: "fail-over.sh";
     any_node_serves_any_mailbox: "mail.sh";
     redis_clients_work_unchanged: "redis.sh";
+    listed_libraries_work_with_a_store: "kv-clients.sh";
     pjdfstest_passes: "pjdfstest.sh";
     fsx_finds_nothing: "fsx.sh", "OPS" = "20000";
     monitors_see_locks_and_failures: "monitoring.sh";
