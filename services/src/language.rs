@@ -20,7 +20,7 @@ const SECTIONS: [(Kind, &str, &str); 3] = [
     (
         Kind::Troupe,
         "troupe",
-        "command, replicas, listen, password_file, password_hash, spread, timeout, replace_after, on, user, dir, env",
+        "command, replicas, listen, password_file, password_hash, spread, timeout, replace_after, max_log, on, user, dir, env",
     ),
 ];
 
@@ -201,6 +201,7 @@ fn set(Entry { name, spec, .. }: &mut Entry, key: &str, value: &DeValue<'_>, rea
         ("spread", _) => spec.troupe.get_or_insert_default().spread = Some(one()?),
         ("timeout", _) => spec.troupe.get_or_insert_default().timeout = spec::time(&one()?)?,
         ("replace_after", _) => spec.troupe.get_or_insert_default().replace_after = spec::time(&one()?)?,
+        ("max_log", _) => spec.troupe.get_or_insert_default().max_log = Some(one()?.parse::<Size>()?.0),
         ("partitions", _) => spec.store.get_or_insert_default().partitions = number(key, value)?,
         ("max_memory", _) => spec.store.get_or_insert_default().max_memory = one()?.parse::<Size>()?.0,
         _ => return Err(format!("the key {key:?} is unknown")),
@@ -280,6 +281,7 @@ pub(crate) fn write(name: &Name, spec: &Spec) -> String {
         ("spread", one(spec.troupe.as_ref().and_then(|troupe| troupe.spread.as_deref()))),
         ("timeout", time(spec.troupe.as_ref().map(|troupe| troupe.timeout))),
         ("replace_after", time(spec.troupe.as_ref().map(|troupe| troupe.replace_after))),
+        ("max_log", spec.max_log().map(|bytes| quote(&exact_size(bytes)))),
         ("partitions", spec.store.as_ref().map(|store| store.partitions.to_string())),
         ("max_memory", spec.store.as_ref().map(|store| quote(&exact_size(store.max_memory)))),
         ("password_hash", spec.password.as_ref().map(|hash| quote(&hash.to_string()))),

@@ -191,6 +191,10 @@ impl Spec {
         self.keep.is_some() || self.hold
     }
 
+    pub(crate) fn max_log(&self) -> Option<u64> {
+        self.troupe.as_ref()?.max_log
+    }
+
     /// The number of its seats.
     pub(crate) fn parts(&self) -> u16 {
         self.store.as_ref().map_or(1, |store| store.partitions) + self.troupe.as_ref().map_or(0, |troupe| troupe.replicas)
@@ -223,6 +227,7 @@ impl Spec {
 
     /// The keys whose values differ, each with whether that needs a restart.
     pub(crate) fn differences(&self, other: &Spec) -> Vec<(&'static str, bool)> {
+        let plain = |spec: &Spec| spec.troupe.clone().map(|troupe| TroupeSpec { max_log: None, ..troupe });
         let keys = [
             ("command", true, self.command == other.command),
             ("unit", true, self.unit == other.unit),
@@ -240,7 +245,8 @@ impl Spec {
             ("stop_time", false, self.stop_time() == other.stop_time()),
             ("listen", false, self.listen == other.listen),
             ("password", false, self.password == other.password),
-            ("spread or times", false, self.troupe == other.troupe),
+            ("spread or times", false, plain(self) == plain(other)),
+            ("max_log", false, self.max_log() == other.max_log()),
             ("max_memory", false, self.store == other.store),
         ];
         keys.into_iter().filter(|(.., is_same)| !is_same).map(|(key, restarts, _)| (key, restarts)).collect()

@@ -122,6 +122,7 @@ impl Catalog {
     /// Sets a service's description. Call [`Catalog::arrange`] after the last one.
     pub(crate) fn set(&mut self, name: &Name, spec: &Spec, home: Option<&Home>) -> Result<(), Mistake> {
         let mut spec = spec.clone();
+        crate::troupes::spec::limit_log(self.get(name).map(|known| &known.spec), &mut spec);
         if let Some(known) = self.get(name).map(|known| &known.spec) {
             spec.keep_unknown(known);
             if known.kind() != spec.kind() {

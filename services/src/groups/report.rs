@@ -48,6 +48,8 @@ impl World {
             members: Vec::new(),
             calls: None,
             disagreements: None,
+            log_bytes: None,
+            max_log_bytes: None,
             partitions: Vec::new(),
         }
     }

@@ -158,7 +158,12 @@ impl Council {
         chair.is_present && chair.goal.is_none() && chair.state.as_ref().is_some_and(is_fine)
     }
 
-    fn usable_image(&self) -> Option<&Image> {
+    /// Whether a member has the troupe's state, in the newest program.
+    pub(super) fn can_try(&self, member: usize) -> bool {
+        self.is_current(&self.chairs[member]) && self.is_renewed(&self.chairs[member])
+    }
+
+    pub(super) fn usable_image(&self) -> Option<&Image> {
         self.image.as_ref().filter(|image| image.version == self.log.version.edition)
     }
 
@@ -495,7 +500,7 @@ impl Council {
             refused_differs: self.refused_differs,
             failure: failures.next(),
             is_stuck,
-            is_diverging: false,
+            ..Roster::default()
         }
     }
 }

@@ -6,13 +6,15 @@
 
 use super::council::{Council, Image, Plan};
 use super::log::{Entry, Ids, Log};
-use super::member::{Act, Digest, Index, Nested, NestedAnswer, Order, Report};
+use super::member::{Act, Difference, Digest, Index, Nested, NestedAnswer, Order, Report, Trial};
 use super::report::Roster;
+use super::trial::Trials;
 use super::{Answer, Call, Refusal};
 use crate::calls::{Incoming, Memory, Recall};
 use crate::groups::resident::{Figures, Residence};
 use crate::journal::{Files, Journal, Reader};
 use crate::kind::SeatKind;
+use crate::spec::Spec;
 use crate::store::Store;
 use bytes::Bytes;
 use cluster::{BoxFuture, watch};
@@ -36,6 +38,10 @@ const IMAGE_TIME_MAX: Duration = Duration::from_secs(120);
 const NESTED_TIME_MAX: Duration = Duration::from_secs(60);
 /// The leader takes no call in while this many wait for their verdicts, or calls of this size.
 const UNDECIDED: (Index, usize) = (1024, 16 << 20);
+/// This many may wait even close to the limit of the log.
+const UNDECIDED_MIN: Index = 8;
+/// How often a trial is repeated to tell a clock from random numbers.
+const REPEATS: usize = 3;
 /// The calls in memory.
 const WINDOW: (usize, usize) = (4096, 32 << 20);
 /// The number of repeated calls that may wait for a search of the journal. Further callers try again.
@@ -60,6 +66,7 @@ struct Book<'a> {
     refused: Memory,
     /// The times of the last disagreements.
     disagreements: VecDeque<Instant>,
+    trials: Trials,
 }
 
 struct Leader<'a> {
@@ -155,6 +162,7 @@ pub(crate) async fn lead(home: &Residence<'_>) -> Outcome<Infallible> {
         waiters: BTreeMap::new(),
         refused: Memory::default(),
         disagreements: VecDeque::new(),
+        trials: Trials::default(),
     }
     .into();
     let leader =
@@ -229,7 +237,7 @@ impl<'a> Leader<'a> {
                 }
                 book.council.log.shrink_to(WINDOW.0, WINDOW.1);
                 let is_diverging = book.disagreements.get(DIVERGING.0 - 1).is_some_and(|at| at.elapsed() < DIVERGING.1);
-                Roster { is_diverging, ..book.council.roster() }
+                Roster { is_diverging, log_bytes: book.journal.bytes(), differs: book.trials.differs, ..book.council.roster() }
             });
             self.home.report(Figures::Troupe(roster.await?));
             sleep(TICK).await;
@@ -253,14 +261,17 @@ impl<'a> Leader<'a> {
             if lacks_room(&book.journal) && full_until <= Instant::now() && book.journal.reserve(SPARE_BYTES).await.is_err() {
                 full_until = Instant::now() + SLACK;
             }
+            let left = self.home.spec(Spec::max_log).unwrap_or(u64::MAX).saturating_sub(book.journal.bytes());
+            // Each call that waits may get a reply of the largest size.
+            let most = (left / super::LINE_BYTES_MAX as u64).clamp(UNDECIDED_MIN, UNDECIDED.0);
             next = Some(first);
-            while count < UNDECIDED.0
+            while count < most
                 && bytes < UNDECIDED.1
                 && book.record.len() < super::LINE_BYTES_MAX
                 && let Some(caller) = next.take()
             {
                 (count, bytes, next) = (count + 1, bytes + caller.body.len(), inbox.try_recv().ok());
-                let has_room = !lacks_room(&book.journal);
+                let has_room = !lacks_room(&book.journal) && (book.record.len() as u64) < left;
                 old.extend(self.admit(&mut book, caller, has_room));
             }
             self.settle(&mut book).await?;
@@ -268,7 +279,7 @@ impl<'a> Leader<'a> {
             let has_majority = book.council.roster().has_majority;
             drop(book);
             old.into_iter().for_each(|search| _ = searches.try_send(search));
-            if count >= UNDECIDED.0 || bytes >= UNDECIDED.1 {
+            if count >= most || bytes >= UNDECIDED.1 {
                 let _ = changes.changed().await;
                 // Callers repeat their calls, and the copies would take the room that all stores of this node share.
                 while !has_majority && inbox.try_recv().is_ok() {}
@@ -364,13 +375,23 @@ impl<'a> Leader<'a> {
 
     /// Gives a member an order. `None` if it does not answer.
     async fn ask(&self, member: usize, act: Act) -> Option<Report> {
+        postcard::from_bytes(&self.ask_with(member, act, None).await?).ok()
+    }
+
+    async fn ask_with(&self, member: usize, act: Act, trial: Option<&Trial>) -> Option<Bytes> {
         let (own, limit) = (&self.home.service, self.home.spec(|spec| spec.troupe.clone().unwrap_or_default().timeout));
         let patience = match act {
             Act::Save | Act::Restore(..) => IMAGE_TIME_MAX,
             Act::Quit => TICK,
+            // The start of the second program has a limit of its own.
+            _ if trial.is_some() => 2 * limit + SLACK,
             _ => limit + SLACK,
         };
         let order = encode(&Order { serial: (self.home.term, self.last_serial.fetch_add(1, Ordering::Relaxed)), limit, act });
+        let order = match trial {
+            Some(trial) => [order, encode(trial)].concat().into(),
+            None => order,
+        };
         let seat = own.name.part(member as u16 + 1);
         let answer = self.home.services.calls.call(&seat, own.born, order, patience);
         // The other members may wait for this one's image, so a death must end the wait.
@@ -378,7 +399,7 @@ impl<'a> Leader<'a> {
         let had_owner = worlds.borrow().as_ref().is_some_and(|world| world.holder(&seat).is_some());
         tokio::select! {
             biased;
-            answer = answer => postcard::from_bytes(&answer?).ok(),
+            answer = answer => answer,
             _ = async { worlds.wait_for(|world| world.as_ref().is_some_and(|world| world.holder(&seat).is_none())).await.map(drop) }, if had_owner => None,
         }
     }
@@ -394,14 +415,43 @@ impl<'a> Leader<'a> {
         Ok(report)
     }
 
+    /// Lets a member replay the first calls on a second program, and notes whether the replies fit.
+    async fn try_replay(&self, member: usize, calls: Index) -> Outcome<()> {
+        let (version, has_image) =
+            self.change(|book| (book.council.log.version.clone(), book.council.usable_image().is_some())).await?;
+        let mut replay = Replay { reader: self.log_files.read().await?, log: Log::default() };
+        let log = replay.reach(0).await?;
+        let trial = Trial { steps: log.steps(0, calls.min(log.decided), version.excused, |_| true), command: version.command };
+        let (mut last, mut differs) = (None, None);
+        for _ in 0..=REPEATS {
+            let answer = self.ask_with(member, Act::Run(0, Vec::new()), Some(&trial)).await.unwrap_or_default();
+            let Ok((_, found)) = postcard::from_bytes::<(Report, Difference)>(&answer) else { return Ok(()) };
+            // An image keeps the seeds of random numbers, which differ at each start. A clock gives two starts in a row one reply.
+            if found.is_none() || !has_image || std::mem::replace(&mut last, found) == found {
+                differs = found.map(|(index, _)| index);
+                break;
+            }
+        }
+        self.change(|book| book.trials.differs = differs).await
+    }
+
     async fn direct(&self, member: usize) -> Outcome<Infallible> {
         let (mut changes, mut replay, mut look_at) = (self.changes.subscribe(), None::<Replay<'_>>, Instant::now());
         loop {
-            let plan = {
-                let mut book = self.book.lock().await;
+            let (plan, trial) = {
+                let Book { council, trials, .. } = &mut *self.book.lock().await;
                 drop(changes.borrow_and_update());
-                book.council.plan(member, Instant::now())
+                let plan = council.plan(member, Instant::now());
+                let is_free = matches!(plan, Plan::Rest) && council.can_try(member);
+                (
+                    plan,
+                    is_free.then(|| trials.take_due(council.log.version.edition, council.log.decided, Instant::now())).flatten(),
+                )
             };
+            if let Some(calls) = trial {
+                Box::pin(self.try_replay(member, calls)).await?;
+                continue;
+            }
             replay.take_if(|replay| !matches!(plan, Plan::Replay(first, _) if first >= replay.log.base));
             let act = match plan {
                 Plan::Rest if look_at <= Instant::now() => Act::Run(0, Vec::new()),

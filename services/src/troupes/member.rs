@@ -102,6 +102,14 @@ pub trait Program {
     /// # Errors
     /// If the image is of no use here.
     fn restore(&mut self, image: &[u8]) -> Result<(), String>;
+
+    /// Lets the program rest, so that the next start makes a second one. Returns false if that is impossible.
+    fn set_aside(&mut self) -> bool {
+        false
+    }
+
+    /// Ends the second program, and continues with the first one.
+    fn take_back(&mut self) {}
 }
 
 /// The durable verdict on a call, as far as a member needs it.
@@ -149,6 +157,17 @@ pub(super) struct Order {
     pub limit: Duration,
     pub act: Act,
 }
+
+/// Asks for a replay on a second program. It follows an [`Order`], where an older member ignores it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Trial {
+    pub command: Vec<String>,
+    /// From the first call on.
+    pub steps: Vec<Step>,
+}
+
+/// The first call of a trial that has got another reply, and that reply. It follows a [`Report`], unless the trial has failed.
+pub(super) type Difference = Option<(Index, Digest)>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Health {
@@ -222,7 +241,7 @@ impl<P: Program> Member<P> {
 
     /// Carries out an order, and returns the report. `None` if the member must end.
     pub fn obey(&mut self, order: &[u8], can_copy: bool) -> Option<Bytes> {
-        let Order { serial, limit, act } = postcard::from_bytes(order).ok()?;
+        let (Order { serial, limit, act }, rest) = postcard::take_from_bytes(order).ok()?;
         let (is_new, mut piece) = (self.serial < serial, Bytes::new());
         self.serial = self.serial.max(serial);
         if self.state.health == Health::Fine && !self.program.is_alive() {
@@ -264,9 +283,33 @@ impl<P: Program> Member<P> {
             }
             Act::Quit => return None,
         }
+        let found = postcard::from_bytes(rest).ok().filter(|_| is_new).and_then(|trial| self.try_replay(&trial, limit));
         (self.state.can_copy, self.state.busy) = (can_copy, self.program.busy().saturating_sub(self.saved_at));
         let image = self.image.as_ref().map(|image| (image.len(), piece)).map_err(String::clone);
-        postcard::to_stdvec(&Report { state: self.state.clone(), image }).ok().map(Bytes::from)
+        let report = postcard::to_stdvec(&Report { state: self.state.clone(), image });
+        report
+            .and_then(|report| found.iter().try_fold(report, |report, found| postcard::to_extend(found, report)))
+            .ok()
+            .map(Bytes::from)
+    }
+
+    /// `None` if the second program does not work. It may need something that the first one holds.
+    fn try_replay(&mut self, trial: &Trial, limit: Duration) -> Option<Difference> {
+        if !self.program.set_aside() {
+            return None;
+        }
+        let (state, unsaved) = (std::mem::take(&mut self.state), self.program.busy().saturating_sub(self.saved_at));
+        let started = self.program.start(&trial.command, limit);
+        self.begin(state.version, 0, started);
+        self.run(0, &trial.steps, limit);
+        self.program.take_back();
+        self.saved_at = self.program.busy().saturating_sub(unsaved);
+        let State { health, verified, replies, .. } = std::mem::replace(&mut self.state, state);
+        match health {
+            Health::Fine => Some(None),
+            Health::Differs => Some(Some((verified, Digest::of(replies.front().map_or(&[], |reply| reply))))),
+            _ => None,
+        }
     }
 
     fn begin(&mut self, version: Edition, verified: Index, started: Result<(), String>) {

@@ -4,7 +4,7 @@
 //! the reply of their majority as the call's *verdict*.
 //!
 //! - The cores: `log` has the calls and verdicts, `council` counts the replies and plans each member's next step, and [`member`]
-//!   runs a program for the leader.
+//!   runs a program for the leader. `trial` says when a member tries a replay.
 //! - `leader` runs the first two in its owner's daemon, and `http` serves the callers on each node.
 //! - `place` keeps the members apart, and `shell` is the cell of a member.
 
@@ -18,6 +18,7 @@ mod place;
 pub(crate) mod report;
 pub(crate) mod shell;
 pub(crate) mod spec;
+mod trial;
 
 pub(crate) use leader::lead;
 
@@ -75,7 +76,7 @@ pub enum Refusal {
     Conflict,
     /// It has no effect, for this reason.
     Void(String),
-    /// The pool has no space for it.
+    /// The log has reached its limit, or the pool has no space.
     Full,
     /// The troupe does not exist, or has not answered in time.
     Unknown,
@@ -86,7 +87,7 @@ impl std::fmt::Display for Refusal {
         match self {
             Refusal::Conflict => write!(f, "an earlier call had this id, and another line"),
             Refusal::Void(why) => write!(f, "the call is void, because {why}"),
-            Refusal::Full => write!(f, "the call has no effect, because the disks of the cluster are full"),
+            Refusal::Full => write!(f, "the call has no effect, because its log or the pool is full; see 'pulsar status'"),
             Refusal::Unknown => write!(f, "the troupe does not answer; repeat the call with the same id"),
         }
     }

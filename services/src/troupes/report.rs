@@ -6,6 +6,7 @@ use crate::groups::world::World;
 use crate::kind::SeatKind;
 use crate::messages::ServiceState;
 use crate::reason::Reason;
+use node::report::size::human;
 use node::report::status::{Level, MemberStatus, Problem, ServiceStatus, Standing, node_name};
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +34,10 @@ pub struct Roster {
     pub is_stuck: bool,
     /// Whether members have disagreed often lately.
     pub is_diverging: bool,
+    /// The size of the log.
+    pub log_bytes: u64,
+    /// The index of a call to which a trial has given another reply.
+    pub differs: Option<u64>,
 }
 
 impl Roster {
@@ -59,7 +64,7 @@ impl Roster {
     /// The same without the figures that change with each call.
     pub(crate) fn health(&self) -> Roster {
         let members = self.members.iter().map(|(standing, _)| (*standing, 0)).collect();
-        Roster { calls: 0, disagreements: 0, members, ..self.clone() }
+        Roster { calls: 0, disagreements: 0, log_bytes: 0, members, ..self.clone() }
     }
 }
 
@@ -81,6 +86,10 @@ impl World {
     /// Adds the members and their figures to the status of a troupe.
     pub(crate) fn add_members(&self, leader: &Service, summary: &mut ServiceStatus) {
         (summary.calls, summary.disagreements) = self.roster(leader).map(|roster| (roster.calls, roster.disagreements)).unzip();
+        (summary.log_bytes, summary.max_log_bytes) = (self.roster(leader).map(|roster| roster.log_bytes), leader.spec.max_log());
+        if summary.reason.is_empty() && summary.log_bytes.zip(summary.max_log_bytes).is_some_and(|(bytes, most)| bytes >= most) {
+            summary.reason = "refuses calls".into();
+        }
         for (part, state, applied) in self.members(leader) {
             let node = self.holder(&part.seat).map(|node| node_name(&self.config, node));
             summary.members.push(MemberStatus { node, state, applied });
@@ -88,6 +97,34 @@ impl World {
     }
 
     pub(crate) fn troupe_problem(&self, leader: &Service, status: &ServiceStatus) -> Option<Problem> {
+        let all = [self.member_problem(leader, status), self.log_problem(leader), self.replay_problem(leader)];
+        all.into_iter().flatten().min_by_key(|problem| std::cmp::Reverse(problem.level))
+    }
+
+    fn log_problem(&self, leader: &Service) -> Option<Problem> {
+        let (name, bytes) = (&leader.name, self.roster(leader)?.log_bytes);
+        let (level, state) = match leader.spec.max_log() {
+            Some(most) if bytes >= most => (Level::Bad, "so the troupe refuses calls".into()),
+            Some(most) if bytes >= most - most / 5 => {
+                (Level::Warning, format!("and the troupe refuses calls from {} on", human(most)))
+            }
+            None if bytes >= super::spec::LOG_BYTES => (Level::Warning, "and has no limit".into()),
+            _ => return None,
+        };
+        let what = format!("the log of troupe {name} takes {}, {state}", human(bytes));
+        Some(Problem { code: "troupe_full".into(), level, what, action: "set a larger max_log with 'pulsar apply'".into() })
+    }
+
+    fn replay_problem(&self, leader: &Service) -> Option<Problem> {
+        let (name, call) = (&leader.name, self.roster(leader)?.differs? + 1);
+        let what = format!("a replay gives another reply to call {call} of troupe {name}, so it is stuck if most members die");
+        let action = format!(
+            "remove clocks and files from the replies, and run 'pulsar troupe restart {name} --accept-loss' with the new program"
+        );
+        Some(Problem { code: "troupe_diverging".into(), level: Level::Warning, what, action })
+    }
+
+    fn member_problem(&self, leader: &Service, status: &ServiceStatus) -> Option<Problem> {
         let name = &leader.name;
         let look = format!("'pulsar troupe status {name}' and 'pulsar troupe logs {name}' show more");
         let degraded = |level, what, action| Some(Problem { code: "troupe_degraded".into(), level, what, action });

@@ -63,6 +63,8 @@ struct Lines {
     criu: Criu,
     callers: UnixListener,
     running: Option<Running>,
+    /// The real program during a trial.
+    resting: Option<Running>,
     busy: Duration,
 }
 
@@ -74,7 +76,8 @@ pub(crate) fn run(address: &Address, mut plan: Plan) -> io::Result<()> {
     callers.set_nonblocking(true)?;
     fs::set_permissions(&path, Permissions::from_mode(0o666))?;
     plan.env.insert(VARIABLE.into(), path);
-    let mut member = Member::new(Lines { plan, criu: Criu::new(false)?, callers, running: None, busy: Duration::ZERO });
+    let mut member =
+        Member::new(Lines { plan, criu: Criu::new(false)?, callers, running: None, resting: None, busy: Duration::ZERO });
     while !must_end() {
         wait_for(daemon.fds().chain([io::stdout().as_fd()]), 10 * TICK);
         if daemon.accept() {
@@ -175,7 +178,8 @@ fn why(error: io::Error) -> String {
 impl Program for Lines {
     fn start(&mut self, command: &[String], limit: Duration) -> Result<(), String> {
         (self.running, self.plan.command) = (None, command.into());
-        let running = Running::new(|input, output| Job::start(&self.plan, input.into(), output.into()));
+        let start = if self.resting.is_some() { Job::start_second } else { Job::start };
+        let running = Running::new(|input, output| start(&self.plan, input.into(), output.into()));
         let running = self.running.insert(running.map_err(|error| format!("cannot start: {}", why(error)))?);
         let (mut watch, mut idle) = (Watch::new(), 0);
         while idle < IDLE.1 && watch.passed() < limit {
@@ -210,6 +214,15 @@ impl Program for Lines {
         let said = running.converse(&line, &self.callers, &mut watch, limit);
         self.busy += watch.passed();
         said.inspect_err(|_| self.running = None)
+    }
+
+    fn set_aside(&mut self) -> bool {
+        self.resting = self.running.take();
+        self.resting.is_some()
+    }
+
+    fn take_back(&mut self) {
+        self.running = self.resting.take();
     }
 
     fn busy(&self) -> Duration {

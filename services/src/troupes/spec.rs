@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 const REPLICAS_MAX: u16 = 9;
+/// The default of `max_log`.
+pub(super) const LOG_BYTES: u64 = 256 << 20;
+const LOG_BYTES_MIN: u64 = 1 << 20;
 
 /// The members of a troupe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,6 +21,9 @@ pub struct TroupeSpec {
     pub timeout: Duration,
     /// How long the seat of a dead node's member waits for that node.
     pub replace_after: Duration,
+    /// The size at which its log takes no further call. In the catalog, only a troupe of an older version has none.
+    #[serde(default)]
+    pub max_log: Option<u64>,
     /// The keys of later versions.
     #[serde(flatten)]
     pub unknown: Unknown,
@@ -30,6 +36,7 @@ impl Default for TroupeSpec {
             spread: None,
             timeout: Duration::from_secs(10),
             replace_after: Duration::from_secs(30),
+            max_log: None,
             unknown: Unknown::default(),
         }
     }
@@ -48,11 +55,22 @@ impl TroupeSpec {
                 Mistake::new("timeout", "the timeout must be above zero, and at most a day")
             }
             _ if self.replace_after > TIME_MAX => Mistake::new("replace_after", "the time must be at most a day"),
+            _ if self.max_log.is_some_and(|bytes| bytes < LOG_BYTES_MIN) => {
+                Mistake::new("max_log", "the log needs at least 1M; write a size like 256M or 2G")
+            }
             TroupeSpec { spread: Some(key), .. } if !is_key(key) => {
                 Mistake::new("spread", format!("{key:?} is no key of a label, such as rack"))
             }
             _ => return Ok(()),
         })
+    }
+}
+
+/// Gives a troupe the default limit of its log, unless it has lived without one.
+pub(crate) fn limit_log(old: Option<&Spec>, new: &mut Spec) {
+    let had_none = old.and_then(|old| old.troupe.as_ref()).is_some_and(|troupe| troupe.max_log.is_none());
+    if let Some(troupe) = new.troupe.as_mut().filter(|_| !had_none) {
+        troupe.max_log.get_or_insert(LOG_BYTES);
     }
 }
 

@@ -7,6 +7,7 @@ use crate::show::table;
 use clap::{Args, Subcommand};
 use core::net::SocketAddr;
 use node::failure::{Context, Failure, Outcome, bail};
+use node::report::size::{Size, human};
 use node::report::status::{MemberStatus, ServiceStatus, Standing};
 use services::Name;
 use services::admin::Order;
@@ -97,6 +98,9 @@ pub(super) struct AddArgs {
     /// How long the member of a dead node waits for that node
     #[arg(long, value_name = "TIME", value_parser = spec::time, default_value = "30s")]
     replace_after: Duration,
+    /// The size at which its log takes no further call [default: 256M]
+    #[arg(long, value_name = "SIZE")]
+    max_log: Option<Size>,
     /// The nodes that may run it, the preferred ones first: names or labels, such as n1,n2 or rack=a [default: all]
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     on: Vec<String>,
@@ -116,12 +120,29 @@ pub(super) struct AddArgs {
 
 impl AddArgs {
     fn order(self) -> Outcome<Order> {
-        let AddArgs { name, replicas, listen, password_file, spread, timeout, replace_after, on, user, dir, env, command } = self;
+        let AddArgs {
+            name,
+            replicas,
+            listen,
+            password_file,
+            spread,
+            timeout,
+            replace_after,
+            max_log,
+            on,
+            user,
+            dir,
+            env,
+            command,
+        } = self;
         let refuse = |why: String| Failure::new(format!("troupe {name}: {why}"));
         let password = password_file.map(|path| spec::password(&name, &read_password(&path)?)).transpose().map_err(refuse)?;
         let (dir, on) = (dir.as_deref().map(resolve).transpose()?, on.iter().map(|selector| selector.trim().into()).collect());
-        let (troupe, env) =
-            (Some(TroupeSpec { replicas, spread, timeout, replace_after, ..TroupeSpec::default() }), env.into_iter().collect());
+        let max_log = max_log.map(|Size(bytes)| bytes);
+        let (troupe, env) = (
+            Some(TroupeSpec { replicas, spread, timeout, replace_after, max_log, ..TroupeSpec::default() }),
+            env.into_iter().collect(),
+        );
         let spec = Spec { troupe, listen, password, on, user, dir, env, command, ..Spec::default() };
         let spec = spec.complete().map_err(|mistake| refuse(mistake.text))?;
         Ok(Order::Add(name, spec.into()))
@@ -159,14 +180,16 @@ fn call(place: &Place, troupe: Name, id: Option<Vec<u8>>, line: Vec<u8>) -> Outc
 fn show(items: &[ServiceStatus], is_one: bool) {
     let mut rows = Vec::new();
     let place = |node: &Option<String>| node.clone().unwrap_or_else(|| "-".into());
-    for ServiceStatus { name, state, node, listen, reason, members, calls, .. } in items {
+    for ServiceStatus { name, state, node, listen, reason, members, calls, log_bytes, max_log_bytes, .. } in items {
         let current = members.iter().filter(|member| member.state == Standing::Current).count();
         let (current, calls) = (format!("{current} of {}", members.len()), calls.map_or("-".into(), |calls| calls.to_string()));
         let listen = listen.clone().unwrap_or_default();
-        rows.push(vec![name.clone(), state.to_string(), place(node), current, calls, listen, reason.clone()]);
+        let limit = max_log_bytes.map(|most| format!(" of {}", human(most))).unwrap_or_default();
+        let log = log_bytes.map_or("-".into(), |bytes| format!("{}{limit}", human(bytes)));
+        rows.push(vec![name.clone(), state.to_string(), place(node), current, calls, listen, log, reason.clone()]);
         for (number, MemberStatus { node, state, applied }) in (1..).zip(members).filter(|_| is_one) {
             rows.push(vec![format!("  member {number}"), state.to_string(), place(node), String::new(), applied.to_string()]);
         }
     }
-    table(&["NAME", "STATE", "NODE", "MEMBERS", "CALLS", "LISTEN", "REASON"], rows);
+    table(&["NAME", "STATE", "NODE", "MEMBERS", "CALLS", "LISTEN", "LOG", "REASON"], rows);
 }

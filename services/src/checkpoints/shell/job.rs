@@ -34,6 +34,8 @@ pub(crate) struct Job {
     pub pid: i32,
     process: OwnedFd,
     status: Option<ExitStatus>,
+    /// Whether it runs beside the real job. It then concerns only its own process group.
+    is_second: bool,
 }
 
 impl Job {
@@ -43,9 +45,14 @@ impl Job {
         Job::adopt(command(launch::INSIDE, plan)?.stdin(input).stdout(output).spawn()?.id().cast_signed())
     }
 
+    pub(crate) fn start_second(plan: &Plan, input: Stdio, output: Stdio) -> io::Result<Job> {
+        let pid = command(launch::INSIDE, plan)?.stdin(input).stdout(output).spawn()?.id().cast_signed();
+        Ok(Job { pid, process: open_process(pid)?, status: None, is_second: true })
+    }
+
     /// Takes over a child of this process.
     pub(super) fn adopt(pid: i32) -> io::Result<Job> {
-        Ok(Job { pid, process: open_process(pid)?, status: None })
+        Ok(Job { pid, process: open_process(pid)?, status: None, is_second: false })
     }
 
     /// The descriptor that shows the end of the first process.
@@ -55,7 +62,8 @@ impl Job {
 
     /// The end of the first process. This also buries the orphans, so no other child of the cell may run.
     pub(crate) fn status(&mut self) -> Option<ExitStatus> {
-        while let Ok(ended @ (WaitStatus::Exited(..) | WaitStatus::Signaled(..))) = waitpid(None, Some(WaitPidFlag::WNOHANG)) {
+        let whom = self.is_second.then(|| Pid::from_raw(self.pid));
+        while let Ok(ended @ (WaitStatus::Exited(..) | WaitStatus::Signaled(..))) = waitpid(whom, Some(WaitPidFlag::WNOHANG)) {
             self.status = match ended {
                 WaitStatus::Exited(pid, code) if pid.as_raw() == self.pid => Some(ExitStatus::from_raw(code << 8)),
                 WaitStatus::Signaled(pid, signal, _) if pid.as_raw() == self.pid => Some(ExitStatus::from_raw(signal as i32)),
@@ -80,7 +88,14 @@ impl Job {
 
 impl Drop for Job {
     fn drop(&mut self) {
-        end_all();
+        if !self.is_second {
+            return end_all();
+        }
+        // The first process may not have made its group yet.
+        for whom in [self.pid, -self.pid].map(Pid::from_raw) {
+            let _ = kill(whom, Signal::SIGKILL);
+            while waitpid(whom, Some(WaitPidFlag::__WALL)).is_ok() {}
+        }
     }
 }
 

@@ -147,3 +147,23 @@ fn random_members_stay_one() {
     assert_eq!(pulsar(&cluster, 1, &["troupe", "call", "a", "--id", "x", "uuid 2"]), first);
     assert_eq!(call(&cluster, 1, "a", "add 4"), "10");
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn status_warns_of_clocks_and_long_logs() {
+    let cluster = with_network();
+    let script = "n=0; while read -r line; do n=$((n + 1)); echo $n $(date +%s); done";
+    pulsar(&cluster, 1, &["troupe", "add", "a", "--replicas", "1", "--max-log", "1M", "--", "bash", "-c", script]);
+    assert!(call(&cluster, 1, "a", "x").starts_with("1 "));
+    soon("status warns", || codes(&cluster, 2) == ["troupe_diverging"]);
+    assert!(call(&cluster, 1, "a", "x").starts_with("2 "), "the trial must spare the running program");
+
+    let line = "x".repeat(120_000);
+    (0..9).for_each(|_| _ = call(&cluster, 1, "a", &line));
+    assert!(refusal(&cluster, "troupe call a x").contains("no effect"));
+    soon("status tells", || codes(&cluster, 2) == ["troupe_full"]);
+    let file = cluster.dir().join("state/all.toml");
+    fs::write(&file, on(&cluster, 1, "apply --print").replace("1M", "2M")).unwrap();
+    assert!(on(&cluster, 1, &format!("apply {}", file.display())).contains("(max_log), without a restart"));
+    soon("the limit has risen", || cluster.pulsar(1, &["troupe", "call", "a", "x"]).unwrap().text.starts_with("12 "));
+}
