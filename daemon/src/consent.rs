@@ -10,7 +10,7 @@ use crate::settings::Settings;
 use node::Node;
 use node::failure::{Failure, Outcome};
 use node::report::answer::FsSetting;
-use services::FS_NAME;
+use services::is_reserved;
 use services::shell::{Keepers, Linux, Site};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -39,15 +39,19 @@ impl Commands {
     pub(crate) async fn guard_services(&self, request: &Request) -> Outcome<()> {
         let is_writable =
             |options: &[String]| !MountOptions::parse(options, true).is_ok_and(|options| options.parsed.is_read_only());
-        let is_state = |dir: &std::path::Path| self.mounts.list().iter().any(|mount| mount.fs == FS_NAME && dir == &*mount.dir);
-        let read_only = || Err(Failure::new(format!("only the daemons write to {FS_NAME}; mount it with '-o ro'")));
+        let read_only = |fs: &str| match is_reserved(fs) {
+            true => Err(Failure::new(format!("only the daemons write to {fs}; mount it with '-o ro'"))),
+            false => Ok(()),
+        };
         let reserved =
-            || Err(Failure::new(format!("the name {FS_NAME} belongs to the state of the services; choose another one")));
+            |name| Err(Failure::new(format!("the name {name} belongs to the state of the services; choose another one")));
         match request {
-            Request::Mount { fs, options, .. } if fs == FS_NAME && is_writable(options) => read_only(),
-            Request::Remount { dir, options } if is_state(dir) && is_writable(options) => read_only(),
-            Request::Mkfs(order) | Request::MkfsWithSpread(order, _) if order.name == FS_NAME => reserved(),
-            Request::FsSet { setting: FsSetting::Name(new), .. } if new == FS_NAME => reserved(),
+            Request::Mount { fs, options, .. } if is_writable(options) => read_only(fs),
+            Request::Remount { dir, options } if is_writable(options) => {
+                self.mounts.list().iter().filter(|mount| dir.as_path() == &*mount.dir).try_for_each(|mount| read_only(&mount.fs))
+            }
+            Request::Mkfs(order) | Request::MkfsWithSpread(order, _) if is_reserved(&order.name) => reserved(&order.name),
+            Request::FsSet { setting: FsSetting::Name(new), .. } if is_reserved(new) => reserved(new),
             Request::FsSet { fs, setting: FsSetting::Name(_), .. } | Request::FsDelete { fs, .. } => {
                 self.services.require_unused(fs).await
             }

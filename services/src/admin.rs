@@ -8,8 +8,8 @@ use crate::groups::world::World;
 use crate::language::Entry;
 use crate::programs::command::Start;
 use crate::spec::{Kind, Spec};
-use crate::store::FS_NAME;
-use crate::{Name, Services, language, store};
+use crate::store::{FS_NAME, is_reserved};
+use crate::{Name, Services, store};
 use node::failure::{Failure, Outcome};
 use node::report::answer::Answer;
 use serde::{Deserialize, Serialize};
@@ -91,6 +91,8 @@ pub enum Order {
         /// Let the node take services again.
         cancel: bool,
     },
+    /// Print a line for each thing that would end on this node if it allowed only these users.
+    TryConsent(Vec<String>),
 }
 
 pub(crate) fn find<'a>(catalog: &'a Catalog, name: &Name) -> Outcome<&'a Service> {
@@ -117,7 +119,9 @@ impl Services {
     /// # Errors
     /// If the command is refused, or a service does not become ready.
     pub async fn carry_out(self: &Arc<Self>, order: Order, answers: &Answers) -> Outcome<Answer> {
-        self.node.until_member().await?;
+        if !matches!(order, Order::TryConsent(_)) {
+            self.node.until_member().await?;
+        }
         if let Order::Move(name, _)
         | Order::Stop(name)
         | Order::Start(name)
@@ -132,11 +136,8 @@ impl Services {
             Order::Apply { file, entries, dry_run, prune, deletes } => {
                 self.apply(file, entries, dry_run, prune.then_some(deletes), answers).await?
             }
-            Order::Print => {
-                let world = self.look().await?;
-                let sections = world.catalog.wholes().map(|service| language::write(&service.name, &service.spec));
-                sections.collect::<Vec<_>>().join("\n\n")
-            }
+            Order::Print => self.look().await?.catalog.print(),
+            Order::TryConsent(users) => self.ends_with_consent(users).join("\n"),
             Order::Move(name, to) => self.move_to(name, to, answers).await?,
             Order::Stop(name) => self.stop(name, answers).await?,
             Order::Start(name) => self.start(name, Start::IfDown, answers).await?,
@@ -164,18 +165,19 @@ impl Services {
         Ok(Answer::done(text))
     }
 
-    /// Refuses to delete or rename the file system of the state while it has services.
+    /// Refuses to delete or rename a file system of this layer while services need it.
     ///
     /// # Errors
-    /// If `fs` is that one, and it has some.
+    /// If `fs` is one, and some do.
     pub async fn require_unused(&self, fs: &str) -> Outcome<()> {
-        if fs != FS_NAME || !store::exists(&self.node.config()) {
-            return Ok(());
-        }
+        let config = self.node.config();
         // A state that no node can read any more must not stay for ever.
+        let own = config.fs_named(fs).filter(|(id, _)| is_reserved(fs) && store::require_copies(&config, *id).is_ok());
+        let Some((id, _)) = own else { return Ok(()) };
+        let needs = |service: &Service| fs == FS_NAME || service.has_data() && service.journals == Some(id);
         match self.refresh().await {
-            Ok(world) if !world.catalog.services.is_empty() => Err(Failure::new(format!(
-                "{FS_NAME} holds the services, stores and troupes; remove them first, as with 'pulsar ha remove NAME'"
+            Ok(world) if world.catalog.services.iter().any(needs) => Err(Failure::new(format!(
+                "{fs} holds the state of services, stores or troupes; remove them first, as with 'pulsar ha remove NAME'"
             ))),
             _ => Ok(()),
         }

@@ -12,6 +12,7 @@ use crate::groups::catalog::Term;
 use crate::groups::lock::{self, Lock};
 use crate::groups::world::{Offer, World};
 use crate::report::Overview;
+use crate::safety::Safety;
 use crate::spec::{ROOT, Spec};
 use crate::store::Store;
 use crate::{Door, Machine, Means, Name, Part, Survey, Trial, store};
@@ -108,6 +109,7 @@ pub struct Services {
     offered: tokio::sync::Mutex<Option<(cluster::FsId, Offer)>>,
     /// The newest survey, with its time.
     survey: Mutex<(Survey, Instant)>,
+    pub(crate) safety: Safety,
     has_agent: AtomicBool,
     wake: Notify,
 }
@@ -148,6 +150,7 @@ impl Services {
             unread: Mutex::default(),
             offered: tokio::sync::Mutex::default(),
             survey: Mutex::default(),
+            safety: Safety::default(),
             has_agent: AtomicBool::new(false),
             wake: Notify::new(),
         });
@@ -299,6 +302,7 @@ impl Services {
         *self.unread.lock() = world.as_ref().err().map(|error| (since, error.message.clone()));
         self.calls.route(world.clone()?.routes());
         self.world.send_replace(Some(world.clone()?));
+        self.save_descriptions(&world.clone()?);
         world
     }
 
@@ -375,6 +379,7 @@ impl Services {
             && let Some(world) = world.transpose()?
         {
             self.take_seats(&world, free);
+            self.follow_copies(&world);
         }
         Ok(())
     }

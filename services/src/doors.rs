@@ -122,7 +122,7 @@ impl Services {
             };
             let Some(address) = address else { continue };
             if listeners.open.is_empty() {
-                let why = listeners.faults.first().map_or("a port below 1024 needs 'pulsar allow root'", |why| why);
+                let why = listeners.faults.first().map_or("a port below 1024 needs 'pulsar allow --add root'", |why| why);
                 return Err(Failure::new(format!(
                     "no node listens for {name}: {why}\nthe nodes keep trying; free the port, or choose another one with 'pulsar apply'"
                 )));

@@ -1,4 +1,4 @@
-//! A seat's log of records, in the file system of the state. `docs/format.md` has the layout.
+//! A seat's log of records, in a file system of this layer. `docs/format.md` has the layout.
 //!
 //! The log alternates between two files, its *volumes*. A new volume begins with records that replace the old one, and its header
 //! is written last. The records go into space that is reserved ahead. So an append changes no inode, and a full pool shows before
@@ -9,7 +9,7 @@
 //! - Each change asks whether the owner still has its seat.
 //! - After an error of a change, the journal must be opened anew.
 
-use crate::store::{FS_NAME, Store};
+use crate::store::Store;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use fs::ops::data::{Allocate, Allowed, At, Payload, Terms};
 use fs::{FileSystem, FsError, Ino};
@@ -88,18 +88,19 @@ pub(crate) struct Reader<'a> {
 #[derive(Clone, Copy)]
 pub(crate) struct Files<'a> {
     fs: &'a FileSystem,
+    fs_name: &'static str,
     key: &'a str,
     both: [Ino; 2],
 }
 
 impl<'a> Files<'a> {
     pub(crate) async fn open(store: &'a Store, key: &'a str) -> Outcome<Files<'a>> {
-        let both = Box::pin(store.pair(key)).await.context(|| format!("cannot open {key} in file system {FS_NAME}"))?;
-        Ok(Files { fs: store.fs(), key, both })
+        let both = Box::pin(store.pair(key)).await.context(|| format!("cannot open {key} in file system {}", store.1))?;
+        Ok(Files { fs: store.fs(), fs_name: store.1, key, both })
     }
 
     fn cannot(&self, verb: &str) -> String {
-        format!("cannot {verb} {} in file system {FS_NAME}", self.key)
+        format!("cannot {verb} {} in file system {}", self.key, self.fs_name)
     }
 
     fn damage(&self, offset: u64) -> Failure {

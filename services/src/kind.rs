@@ -51,7 +51,7 @@ impl Service {
         matches!(self.kind(), SeatKind::Partition | SeatKind::Leader)
     }
 
-    /// Whether it has files in the file system of the state, which end with it.
+    /// Whether it has a journal, which ends with it.
     pub(crate) fn has_data(&self) -> bool {
         matches!(self.kind(), SeatKind::Kept | SeatKind::Partition | SeatKind::Leader)
     }

@@ -17,14 +17,15 @@
 //! - [`spec`] describes a service, and [`language`] reads the file of `pulsar apply`. [`admin`] and `report` pass each command and
 //!   each report on to its product.
 //! - `kind` tells the seats of the products apart, and a [`Reason`] explains the state of each. `unknown` keeps the keys of later versions.
-//! - [`Services`] runs all products on a node, and keeps their state in a file system (`store`, `journal`). It reaches the keepers
-//!   through a [`Machine`]. The daemon has the real one ([`shell`]), and the simulator its own.
+//! - [`Services`] runs all products on a node, and keeps their state in two file systems (`store`, `journal`, `safety`). It reaches
+//!   the keepers through a [`Machine`]. The daemon has the real one ([`shell`]), and the simulator its own.
 //! - Clients connect to the `doors` of any node, and `calls` carries their requests to the owner.
 
 pub mod admin;
 mod agent;
 mod calls;
 pub mod checkpoints;
+mod consent;
 mod doors;
 pub mod groups;
 pub mod http;
@@ -38,6 +39,7 @@ mod name;
 pub mod programs;
 mod reason;
 mod report;
+mod safety;
 pub mod shell;
 pub mod spec;
 mod store;
@@ -51,5 +53,5 @@ pub use machine::{Excerpt, Link, Machine, Means, Part, Survey, Trial, UnitFault}
 pub use name::Name;
 pub use reason::Reason;
 pub use report::Overview;
-pub use store::FS_NAME;
+pub use store::{FS_NAME, is_reserved};
 pub use unknown::Unknown;

@@ -145,6 +145,11 @@ pub trait Machine: Send + Sync {
         Box::new(NoScripts)
     }
 
+    /// Keeps the text of all descriptions on the machine's own disk.
+    fn save_descriptions(&self, _text: String) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// The seats of which an earlier daemon has left anything.
     fn leftovers(&self) -> Vec<Name>;
 

@@ -1,4 +1,4 @@
-//! Keeps the state of this layer in a file system of its own. The collector, the checks and `salvage` see ordinary files there.
+//! Keeps the state of this layer in file systems of its own. The collector, the checks and `salvage` see ordinary files there.
 //!
 //! Each value alternates between the files `KEY.a` and `KEY.b`. A rename cannot replace a value, because a node repeats it after a
 //! cut-off, when another node may own the value. A write asks its owner again before each commit.
@@ -7,6 +7,8 @@
 //! - A value has one writer at a time.
 //! - A write never touches the file with the newest durable value.
 
+use crate::groups::catalog::Service;
+use cluster::FsId;
 use cluster::config::Config;
 use fs::ops::data::{Allowed, At, Payload, Terms};
 use fs::{AccessPolicy, AccessTimes, Caller, FileSystem, FsError, Ino, NewNode};
@@ -15,9 +17,14 @@ use node::failure::{Context, Failure, Outcome};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
+use std::time::Duration;
 
-/// The name of the file system.
+/// The name of the file system with the catalog, the offers and the records.
 pub const FS_NAME: &str = "pulsar.services";
+/// The name of the one with the journals. It spreads over all disks, so it survives fewer losses.
+pub(crate) const JOURNALS_NAME: &str = "pulsar.journals";
+/// The pause between two looks at a file system that is out of reach.
+const LOOK: Duration = Duration::from_millis(200);
 /// No value comes near this size.
 const BYTES_MAX: u32 = 16 << 20;
 
@@ -55,38 +62,75 @@ impl Sheet {
     }
 }
 
+/// Whether a file system belongs to this layer.
+pub fn is_reserved(name: &str) -> bool {
+    [FS_NAME, JOURNALS_NAME].contains(&name)
+}
+
 pub(crate) fn exists(config: &Config) -> bool {
     config.fs_named(FS_NAME).is_some_and(|(_, fs)| fs.formatted)
 }
 
-/// Whether each part of the file system has a current copy within reach. Otherwise its calls wait.
+/// Whether each part of the catalog's file system has a current copy within reach. Otherwise its calls wait.
 pub(crate) fn is_within_reach(config: &Config) -> bool {
-    let mut mirrors =
-        config.mirrors.values().filter(|mirror| config.filesystems.get(&mirror.fs).is_some_and(|fs| fs.name == FS_NAME));
-    mirrors.all(|mirror| mirror.members.iter().any(|copy| config.is_current(copy)))
+    require_within_reach(config).is_ok()
 }
 
-/// Fails while the file system is out of reach. A write would stay in the cache, and count as lost if the daemon stopped.
 pub(crate) fn require_within_reach(config: &Config) -> Outcome<()> {
-    if is_within_reach(config) {
-        return Ok(());
-    }
-    Err(Failure::new(format!("the nodes that have file system {FS_NAME} are down; see 'pulsar status'")))
+    config.fs_named(FS_NAME).map_or(Ok(()), |(fs, _)| require_copies(config, fs))
 }
 
-/// The open file system.
-pub(crate) struct Store(Arc<FileSystem>);
+/// Fails while a file system is out of reach. A write would stay in the cache, and count as lost if the daemon stopped.
+pub(crate) fn require_copies(config: &Config, fs: FsId) -> Outcome<()> {
+    let mut mirrors = config.mirrors.values().filter(|mirror| mirror.fs == fs);
+    match config.filesystems.get(&fs) {
+        Some(fs) if !mirrors.all(|mirror| mirror.members.iter().any(|copy| config.is_current(copy))) => {
+            Err(Failure::new(format!("the nodes that have file system {} are down; see 'pulsar status'", fs.name)))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// An open file system, with its name.
+pub(crate) struct Store(Arc<FileSystem>, pub &'static str);
 
 impl Store {
+    /// Opens the file system of the catalog.
     pub(crate) async fn open(node: &Node) -> Outcome<Store> {
-        require_within_reach(&node.config())?;
-        let (_, fs) = Box::pin(node.filesystem(FS_NAME)).await?;
+        Store::named(node, FS_NAME).await
+    }
+
+    /// Opens the file system that has a service's journal.
+    pub(crate) async fn of(node: &Node, service: &Service) -> Outcome<Store> {
+        match service.journals {
+            None => Store::open(node).await,
+            Some(fs) if node.config().fs_named(JOURNALS_NAME).is_some_and(|(id, _)| id == fs) => {
+                Store::named(node, JOURNALS_NAME).await
+            }
+            Some(_) => {
+                Err(Failure::new(format!("its data was deleted with file system {JOURNALS_NAME}; remove it, and add it again")))
+            }
+        }
+    }
+
+    /// Like `of`, but waits for absent disks. Each failure would make the seat's next owner wait longer.
+    pub(crate) async fn wait_for(node: &Node, service: &Service) -> Outcome<Store> {
+        while service.journals.is_some_and(|fs| require_copies(&node.config(), fs).is_err()) {
+            tokio::time::sleep(LOOK).await;
+        }
+        Store::of(node, service).await
+    }
+
+    pub(crate) async fn named(node: &Node, name: &'static str) -> Outcome<Store> {
+        let config = node.config();
+        config.fs_named(name).map_or(Ok(()), |(fs, _)| require_copies(&config, fs))?;
+        let (_, fs) = Box::pin(node.filesystem(name)).await?;
         // Readers would otherwise take the tokens from each other.
         fs.keep_access_times(AccessTimes { policy: AccessPolicy::Never, not_directories: true });
         // Nothing of an old owner may reach a file after this node's absence.
         let fs = fs.for_call(None);
         fs.call().inspect(|call| call.set_of_service());
-        Ok(Store(Arc::new(fs)))
+        Ok(Store(Arc::new(fs), name))
     }
 
     /// Reads a value. `None` if no write of it has ever finished.

@@ -115,6 +115,7 @@ impl Mounts {
             None => None,
         };
         let serve = self.serve_options(self.node.sld().disk(fs_id), dir, &options, &session, pinned)?;
+        let serve = ServeOptions { is_read_only: services::is_reserved(source.fs), ..serve };
         let Session { fuse, predecessor, ledger, holder, hidden_root } = session;
         let for_holder = fuse.try_clone().context(what)?;
         let has_crashed = predecessor.as_ref().is_some_and(Remains::is_of_crash);

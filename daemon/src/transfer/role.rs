@@ -97,7 +97,7 @@ impl Opened {
 
     /// Makes the file system a replica, unless its role has changed since.
     pub(super) async fn demote(&self, seen: RoleChanges) -> Outcome<()> {
-        if self.name == services::FS_NAME {
+        if services::is_reserved(&self.name) {
             bail!("{} holds the state of the services, so it cannot be a replica", self.name);
         }
         self.node.require(Level::HOLDS).await?;

@@ -79,6 +79,7 @@ pub(crate) struct Mount {
     pub(crate) identity: Identity,
     /// The snapshot that the mount shows instead of the live file system.
     pub(crate) pinned: Option<Cut>,
+    pub(crate) is_read_only: bool,
     /// Whether the mount lacks the option `nodev`.
     pub(crate) opens_devices: Arc<AtomicBool>,
     pub(crate) ahead: Arc<Ahead>,
@@ -125,13 +126,16 @@ impl Context {
     /// Lets the request change a file, or the names in a directory. The fence checks each of its commits again.
     ///
     /// # Errors
-    /// `Refused` if the source may change nothing, and `ReadOnly` in a replica.
+    /// `Refused` if the source may change nothing, and `ReadOnly` in a replica or a read-only mount.
     pub(crate) async fn admit(&self, source: Source, ino: Ino) -> Result<(), FsError> {
         self.admit_to(source, ino, false).await
     }
 
     /// Like `admit`. With `contents`, the request changes the data or the size of the file.
     pub(crate) async fn admit_to(&self, source: Source, ino: Ino, contents: bool) -> Result<(), FsError> {
+        if self.is_read_only {
+            return Err(FsError::ReadOnly);
+        }
         self.fence.make_room(self.fs.disk()).await;
         let author = self.fence.admit(source, ino, contents.then(|| self.cache.generation(ino.0).unwrap_or(0))).await?;
         let process = author.process();

@@ -83,6 +83,7 @@ impl Mounts {
             stuck: options.stuck,
             identity,
             pinned: options.pinned,
+            is_read_only: options.is_read_only,
             opens_devices: options.opens_devices,
             ahead: Arc::default(),
             enable_flags: options.enable_flags,

@@ -41,6 +41,8 @@ pub struct ServeOptions {
     pub hidden_root: Option<HiddenRoot>,
     /// The snapshot that the mount shows instead of the live file system. Such a mount ignores `locks` and `access_times`.
     pub pinned: Option<Cut>,
+    /// Whether the mount refuses all changes, even after a remount that never reaches the daemon.
+    pub is_read_only: bool,
     /// Whether the mount lacks the option `nodev`. A remount can change that.
     pub opens_devices: Arc<AtomicBool>,
     /// The mount calls this before it sets a flag.
@@ -63,6 +65,7 @@ impl Default for ServeOptions {
             ledger: Arc::default(),
             hidden_root: None,
             pinned: None,
+            is_read_only: false,
             opens_devices: Arc::new(AtomicBool::new(true)),
             enable_flags: Arc::new(|| Box::pin(std::future::ready(true))),
             is_service: Arc::new(|_| false),

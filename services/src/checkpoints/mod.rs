@@ -127,7 +127,8 @@ async fn serve(
     unfinished: &mut u64,
 ) -> Outcome<()> {
     let node = &companion.services.node;
-    let (store, key, is_held) = (Store::open(node).await?, companion.service.data_key(), || companion.is_held());
+    let (store, key, is_held) =
+        (Store::wait_for(node, &companion.service).await?, companion.service.data_key(), || companion.is_held());
     let files = Files::open(&store, &key).await?;
     let mut reader = files.read().await?;
     let (newest, complete) = survey(&mut reader).await?;

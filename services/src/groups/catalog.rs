@@ -63,6 +63,9 @@ pub(crate) struct Service {
     /// The last edition of a troupe whose program may give other replies to the old calls.
     #[serde(default)]
     pub excused: Edition,
+    /// The file system of its journal, unless that lies beside the catalog.
+    #[serde(default)]
+    pub journals: Option<FsId>,
     #[serde(flatten)]
     unknown: Unknown,
 }
@@ -148,6 +151,7 @@ impl Catalog {
                     added: edition,
                     born: edition,
                     excused: Edition(0),
+                    journals: None,
                     unknown: Unknown::default(),
                 });
                 continue;

@@ -91,8 +91,12 @@ impl Services {
     }
 
     pub(crate) async fn remove(self: &Arc<Self>, kind: Kind, name: Name, answers: &Answers) -> Outcome<String> {
-        let done =
-            format!("{kind} {name} is removed{}", if kind == Kind::Service { "; its files stay" } else { ", with its data" });
+        let rest = match find_as(&self.look().await?.catalog, &name, kind)? {
+            service if service.is_resident() => ", with its data",
+            service if service.spec.is_kept() => ", with its checkpoint; its files stay",
+            _ => "; its files stay",
+        };
+        let done = format!("{kind} {name} is removed{rest}");
         let change: Change = Box::new(move |_, catalog| {
             find_as(catalog, &name, kind)?;
             catalog.services.retain(|service| service.name.whole() != name);

@@ -11,25 +11,21 @@ use crate::admin::{Answers, note};
 use crate::agent::Question;
 use crate::language::Entry;
 use crate::spec::{Mistake, Spec};
-use crate::store::{FS_NAME, Store};
+use crate::store::{FS_NAME, JOURNALS_NAME, Store, is_reserved};
 use crate::troupes::IMAGE_SUFFIX;
 use crate::{Name, Services, Survey, UnitFault, store};
 use cluster::Incarnation;
-use cluster::config::Level;
 use core::net::SocketAddr;
-use node::admin::{Space, find_node};
+use node::admin::find_node;
 use node::failure::{Context, Failure, Outcome};
-use node::report::answer::{Answer, FsSetting};
 use node::report::status::{MountInfo, node_name};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-/// The limit of the state's file system until it gets a store: one region.
-const STATE_BYTES: u64 = 64 << 20;
 /// The pause between two attempts to take the catalog's lock.
 const RETRY: Duration = Duration::from_millis(100);
 /// How long a command waits for that lock, and for the nodes' offers.
@@ -148,7 +144,7 @@ impl Services {
     /// Finds the mount of a directory. Of equal mount points, the first one counts.
     async fn find_home(&self, mounts: &[MountInfo], dir: &str) -> Result<Home, String> {
         let inside = mounts.iter().rev().filter_map(|mount| Some((mount, Path::new(dir).strip_prefix(&mount.dir).ok()?)));
-        let found = inside.filter(|(mount, _)| mount.fs != FS_NAME).max_by_key(|(mount, _)| mount.dir.len());
+        let found = inside.filter(|(mount, _)| !is_reserved(&mount.fs)).max_by_key(|(mount, _)| mount.dir.len());
         let (mount, path) =
             found.ok_or_else(|| format!("{dir:?} lies on no mount of this cluster, so no other node could reach it"))?;
         let (id, fs) = self.node.filesystem(&mount.fs).await.map_err(|error| error.message)?;
@@ -211,7 +207,8 @@ impl Services {
     async fn edit_locked(&self, change: &Change, life: Incarnation, answers: &Answers) -> Outcome<World> {
         let mut world = World::clone(&*self.look().await?);
         let mut next = preview(&world, change)?;
-        self.admit_data(&world.catalog, &next).await?;
+        self.admit_log_limits(&world.catalog, &next).await?;
+        Box::pin(self.admit_data(&world.catalog, &mut next, answers)).await?;
         let retiring = world.catalog.must_retire_for(&next);
         if !retiring.is_empty() {
             (world.catalog.edition, world.catalog.retiring) = (next.edition, retiring.clone());
@@ -233,47 +230,19 @@ impl Services {
         written.map_err(|error| Failure::new(format!("{error}; 'pulsar ha status' shows whether the change has happened")))
     }
 
-    /// Creates the file system of the state. It must survive whatever the other ones survive.
-    async fn create_store(&self, answers: &Answers) -> Outcome<()> {
-        let config = self.node.config();
-        let with_disks: BTreeSet<_> = config.disks.keys().filter_map(|disk| config.node_of(*disk)).collect();
-        let most = config.filesystems.iter().max_by_key(|(id, fs)| (fs.copies, config.placement.spreads.contains_key(id)));
-        let copies = most.map_or(1, |(_, fs)| fs.copies).max(with_disks.len().min(2) as u8);
-        let spread = most.and_then(|(id, _)| config.placement.spreads.get(id).cloned());
-        let made = self.node.mkfs(FS_NAME, copies, Space::Pooled(Some(STATE_BYTES)), spread).await;
-        // Another node may create it at the same time.
-        if made.is_err() && self.node.config().fs_named(FS_NAME).is_some() && self.node.filesystem(FS_NAME).await.is_ok() {
-            return Ok(());
-        }
-        let advice = "It needs 64 MiB on each of its disks. A reserved file system gives space back after 'pulsar fs set NAME reserve=none' and 'pulsar fs trim NAME'";
-        made.map_err(|why| {
-            Failure::new(format!("cannot create file system {FS_NAME} for the state of the services: {why}\n{advice}"))
-        })?;
-        let _ = answers.send(Answer::Note { text: format!("created file system {FS_NAME} for the state of the services") }).await;
-        Ok(())
-    }
-
-    /// Prepares the cluster for the first seat with data of its own.
-    async fn admit_data(&self, before: &Catalog, next: &Catalog) -> Outcome<()> {
-        let has_data = |catalog: &Catalog| catalog.services.iter().any(Service::has_data);
-        if has_data(before) || !has_data(next) {
-            return Ok(());
-        }
-        self.node.require(Level::CALLS).await?;
-        let config = self.node.config();
-        if config.fs_named(FS_NAME).is_some_and(|(fs, _)| config.limit_of(fs).is_some()) {
-            Box::pin(self.node.fs_set(FS_NAME, FsSetting::Limit(None), false, &mpsc::channel(1).0)).await?;
-        }
-        Ok(())
-    }
-
     /// Deletes the data that belongs to no seat of this catalog, and to none of a later one.
     async fn sweep(&self, catalog: &Catalog) -> Outcome<()> {
-        let (store, keys) = (Store::open(&self.node).await?, Vec::from_iter(catalog.services.iter().map(Service::data_key)));
+        let keys = Vec::from_iter(catalog.services.iter().map(Service::data_key));
         let is_left = |key: &str| {
             Service::birth_in(key).is_some_and(|born| born <= catalog.edition)
                 && !keys.contains(&key.trim_end_matches(IMAGE_SUFFIX).into())
         };
-        Box::pin(store.remove(is_left)).await.context(|| format!("cannot delete old data in file system {FS_NAME}"))
+        let config = self.node.config();
+        for name in [FS_NAME, JOURNALS_NAME].into_iter().filter(|name| config.fs_named(name).is_some_and(|(_, fs)| fs.formatted))
+        {
+            let what = || format!("cannot delete old data in file system {name}");
+            Box::pin(Store::named(&self.node, name).await.context(what)?.remove(is_left)).await.context(what)?;
+        }
+        Ok(())
     }
 }

@@ -20,10 +20,7 @@ pub(crate) enum Lack {
     Stopping,
     /// The service's `on`.
     Selection(Vec<String>),
-    Consent {
-        user: String,
-        allowed: Vec<String>,
-    },
+    Consent(String),
     /// See [`Means::obstacle`].
     Keeper(String),
     /// The key of an option or a kind that only a later version knows.
@@ -69,11 +66,7 @@ impl fmt::Display for Lack {
             Lack::Standby => write!(f, "is on standby"),
             Lack::Stopping => write!(f, "is stopping"),
             Lack::Selection(on) => write!(f, "is not selected by --on {}", on.join(",")),
-            Lack::Consent { user, allowed } => {
-                // The command replaces the node's list.
-                let all = Vec::from_iter(allowed.iter().chain([user]).map(String::as_str));
-                write!(f, "does not allow {user} (run 'pulsar allow {}' there)", all.join(" "))
-            }
+            Lack::Consent(user) => write!(f, "does not allow {user} (run 'pulsar allow --add {user}' there)"),
             Lack::Keeper(why) | Lack::Criu(why) => f.write_str(why),
             Lack::Label(key) => write!(f, "has no label {key} (run 'pulsar node label')"),
             Lack::Version(key) => write!(f, "may not know the option {key:?} (upgrade all nodes)"),
@@ -126,7 +119,7 @@ impl World {
         Some(if self.preference(node, spec).is_none() {
             Lack::Selection(spec.on.clone())
         } else if !means.allows(user) {
-            Lack::Consent { user: user.into(), allowed: means.allowed.clone() }
+            Lack::Consent(user.into())
         } else if let Some(obstacle) = means.obstacle.as_ref().filter(|_| !service.is_resident()) {
             Lack::Keeper(obstacle.clone())
         } else if let Some(key) = service.spread().filter(|key| self.label(node, key).is_none()) {

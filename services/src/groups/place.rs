@@ -205,7 +205,7 @@ pub(crate) mod tests {
         world.offers.retain(|node, _| node.0 == 2);
         world.offers.values_mut().for_each(|offer| offer.means = means("www"));
         assert_eq!(taken(&world), ["", "a", ""]);
-        assert!(world.why_not(NodeId(1), &world.catalog.services[0]).unwrap().to_string().contains("pulsar allow www"));
+        assert!(world.why_not(NodeId(1), &world.catalog.services[0]).unwrap().to_string().contains("pulsar allow --add www"));
         assert_eq!(world.orders(&a(), (NodeId(2), Term(1)), &means("mail"), &Progress::default()), None, "the store may lie");
     }
 

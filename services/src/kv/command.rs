@@ -16,8 +16,8 @@ const ATTEMPTS: usize = 5;
 impl Services {
     /// Sends a store as commands. It reads the logs, so it needs no owner.
     pub(crate) async fn export(&self, name: &Name, answers: &Answers) -> Outcome<String> {
-        let (world, store) = (self.look().await?, Store::open(&self.node).await?);
-        find_as(&world.catalog, name, Kind::Store)?;
+        let world = self.look().await?;
+        let store = Store::of(&self.node, find_as(&world.catalog, name, Kind::Store)?).await?;
         let parts = Vec::from_iter(world.catalog.parts(name));
         for (done, part) in parts.iter().enumerate() {
             let _ = answers.try_send(Answer::Progress {

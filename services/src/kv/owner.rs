@@ -131,7 +131,7 @@ struct Owner<'a> {
 pub(crate) async fn own(home: &Residence<'_>) -> Outcome<Infallible> {
     let services = home.services;
     let mut inbox = services.calls.open(&home.service.name, home.term);
-    let (store, key) = (Store::open(&services.node).await?, home.service.data_key());
+    let (store, key) = (Store::wait_for(&services.node, &home.service).await?, home.service.data_key());
     let mut reader = Files::open(&store, &key).await?.read().await?;
     let (partition, memory) = load(&mut reader, &home.service).await?;
     let journal = reader.into_journal(home.is_held, home.seed()).await?;

@@ -2,6 +2,7 @@
 //!
 //! [`Listeners`] accepts the clients, `survey` looks at the machine, and `wire` carries messages to the helper processes.
 
+mod descriptions;
 mod listeners;
 mod survey;
 pub(crate) mod wire;
@@ -177,6 +178,14 @@ impl Machine for Linux {
 
     fn interpreter(&self) -> Box<dyn kv::script::Interpreter> {
         Box::new(crate::kv::shell::Process::default())
+    }
+
+    fn save_descriptions(&self, text: String) -> BoxFuture<'_, Result<(), String>> {
+        let dir = self.site.logs.clone();
+        Box::pin(async move {
+            let saved = spawn_blocking(move || descriptions::save(&dir, &text)).await;
+            saved.unwrap_or_else(|error| Err(error.into())).map_err(|error| error.to_string())
+        })
     }
 
     fn leftovers(&self) -> Vec<Name> {

@@ -134,7 +134,7 @@ impl Replay<'_> {
 /// Leads a troupe until a journal fails.
 pub(crate) async fn lead(home: &Residence<'_>) -> Outcome<Infallible> {
     let inbox = home.services.calls.open(&home.service.name, home.term);
-    let (store, key) = (Store::open(&home.services.node).await?, home.service.data_key());
+    let (store, key) = (Store::wait_for(&home.services.node, &home.service).await?, home.service.data_key());
     let image_key = format!("{key}{}", super::IMAGE_SUFFIX);
     let (log_files, image_files) = (Files::open(&store, &key).await?, Files::open(&store, &image_key).await?);
     let (mut reader, mut log, mut ids) = (log_files.read().await?, Log::default(), Ids::default());

@@ -1,4 +1,4 @@
-//! `pulsar ha`, `pulsar apply` and `pulsar allow`.
+//! `pulsar ha` and `pulsar apply`.
 
 use super::Place;
 use super::cluster::{CHANGE, say_done, unexpected};
@@ -8,9 +8,7 @@ use crate::show::{json, table};
 use clap::{Args, Subcommand};
 use cluster::shell::clock::unix_seconds;
 use daemon::control::Request;
-use daemon::control::client::NoAnswer;
-use daemon::settings::{Settings, set_allowed};
-use node::failure::{Cause, Context, Failure, Outcome, bail};
+use node::failure::{Cause, Context, Failure, Outcome};
 use node::report::answer::Answer;
 use node::report::status::{SCHEMA_VERSION, ServiceState, ServiceStatus};
 use services::admin::Order;
@@ -22,7 +20,7 @@ use std::time::Duration;
 
 /// The daemon tells of its progress each second, but first waits for the cluster and for other commands.
 const SILENCE_MAX: Duration = Duration::from_secs(3 * CHANGE.as_secs());
-const TOO_OLD: &str = "the running pulsard is too old for this command; 'pulsar restart' starts the installed version";
+pub(super) const TOO_OLD: &str = "the running pulsard is too old for this command; 'pulsar restart' starts the installed version";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum HaCommand {
@@ -70,8 +68,14 @@ pub(super) enum HaCommand {
     },
     /// Stop and start a service, and those that follow it in its group
     Restart(Named),
-    /// Stop a service, and forget it. Its files stay
-    Remove(Named),
+    /// Stop a service, and forget it. Its files stay, but its checkpoint is deleted
+    Remove {
+        /// Name of the service
+        name: Name,
+        /// Do not ask on a terminal before that deletes a checkpoint
+        #[arg(short, long)]
+        yes: bool,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -147,16 +151,6 @@ pub(super) struct ApplyArgs {
     print: bool,
 }
 
-#[derive(Debug, Args)]
-pub(super) struct AllowArgs {
-    /// All users as whom this node runs services. root includes all others, and addresses and units [default: only show them]
-    #[arg(value_name = "USER", value_parser = user, value_delimiter = ',')]
-    users: Vec<String>,
-    /// Run no services here. Those that run here stop, or move
-    #[arg(long, conflicts_with = "users")]
-    none: bool,
-}
-
 /// Accepts the name of a user of this machine.
 pub(super) fn user(name: &str) -> Result<String, String> {
     let found = nix::unistd::User::from_name(name.trim()).map_err(|error| error.to_string())?;
@@ -223,7 +217,15 @@ pub(super) fn run(place: &Place, command: HaCommand) -> Outcome<u8> {
         HaCommand::Start { name, anew: false } => Order::Start(name),
         HaCommand::Start { name, anew: true } => Order::StartAnew(name),
         HaCommand::Restart(Named { name }) => Order::Restart(name),
-        HaCommand::Remove(Named { name }) => Order::Remove(name),
+        HaCommand::Remove { name, yes } => {
+            let has_work = |item: &ServiceStatus| {
+                item.name == name.as_str() && item.checkpoint_at.is_some() && item.state != ServiceState::Done
+            };
+            if !yes && std::io::stdin().is_terminal() && all_items(place)?.iter().any(has_work) {
+                confirm(&format!("This deletes the checkpoint of {name}, with all work that is not in its files."))?;
+            }
+            Order::Remove(name)
+        }
     };
     carry_out(place, order)
 }
@@ -265,7 +267,7 @@ pub(super) fn items(place: &Place, kind: Kind, name: Option<&Name>) -> Outcome<V
     }
 }
 
-fn all_items(place: &Place) -> Outcome<Vec<ServiceStatus>> {
+pub(super) fn all_items(place: &Place) -> Outcome<Vec<ServiceStatus>> {
     // Ordinary users may ask only for the whole status.
     let is_root = nix::unistd::geteuid().is_root();
     match if is_root { ask_with(place, Order::Status(None), drop) } else { place.client()?.call(Request::Status, CHANGE) }? {
@@ -335,31 +337,6 @@ pub(super) fn apply(place: &Place, args: &ApplyArgs) -> Outcome<u8> {
         deletes.extend(item.name.parse::<Name>());
     }
     carry_out(place, Order::Apply { file, entries, dry_run: args.dry_run, prune: args.prune, deletes })
-}
-
-pub(super) fn allow(place: &Place, args: &AllowArgs) -> Outcome<u8> {
-    let (client, file) = (place.client()?, place.config_file());
-    if args.none || !args.users.is_empty() {
-        // An older daemon could not read its settings afterwards, and so could not restart.
-        if let Err(Failure { cause: Some(Cause::UnknownRequest), .. }) = client.call(Request::RenewConsent, CHANGE) {
-            return Err(Failure::new(TOO_OLD));
-        }
-        let before = Settings::load(&file)?.allow;
-        set_allowed(&file, &args.users)?;
-        for user in before.iter().filter(|user| !args.users.contains(user)) {
-            say!("{user} has left the list; services that need it leave this node, and 'pulsar ha status' shows where they run");
-        }
-        match client.try_call(Request::RenewConsent, CHANGE) {
-            Ok(Answer::Error { message }) => bail!("{message}; 'pulsar restart' applies the setting"),
-            Ok(_) | Err(NoAnswer::NotRunning(..)) => {}
-            Err(error) => bail!("{} has the setting, but {error}", file.display()),
-        }
-    }
-    match Settings::load(&file)? {
-        Settings { name, allow, .. } if allow.is_empty() => say!("{name} runs no services"),
-        Settings { name, allow, .. } => say!("{name} runs services as: {}", allow.join(", ")),
-    }
-    Ok(0)
 }
 
 #[cfg(test)]

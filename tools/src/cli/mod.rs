@@ -1,7 +1,8 @@
 //! The commands: their arguments, and the function that runs each. A single binary dispatches on its program name. So an
 //! installation only needs links to `pulsar`, named `mount.pulsarfs` and so on.
 
-pub(crate) mod cluster;
+pub(crate) mod allow;
+mod cluster;
 mod debug;
 mod doctor;
 mod events;
@@ -203,7 +204,7 @@ enum Command {
     /// Show the space and the files below a directory with a quota, at once
     Du(quota::DuArgs),
     /// Name the users as whom this node runs services
-    Allow(ha::AllowArgs),
+    Allow(allow::AllowArgs),
     /// Run programs, units and addresses that move to another node when theirs fails
     #[command(subcommand)]
     Ha(ha::HaCommand),
@@ -544,7 +545,7 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Snapshot(command) => snapshot::run(place, command),
         Command::Quota(command) => quota::run(place, command),
         Command::Du(args) => quota::du(place, &args),
-        Command::Allow(args) => ha::allow(place, &args),
+        Command::Allow(args) => allow::run(place, &args),
         Command::Ha(command) => ha::run(place, command),
         Command::Kv(command) => kv::run(place, command),
         Command::Troupe(command) => troupe::run(place, command),

@@ -201,12 +201,23 @@ fn nodes_run_only_what_they_allow() {
     assert_eq!(codes(&cluster, 1), ["no_standby_node"]);
     refused(&cluster, 1, &words("ha add boss -- sleep 999"), "n3 does not allow root");
     refused(&cluster, 1, &words("node standby n3"), "must keep service job");
-    on(&cluster, 3, "allow --none");
+    for command in ["allow --none", "allow --remove nobody", "allow daemon"] {
+        refused(&cluster, 3, &words(command), "would stop on n3: service job");
+    }
+    assert_eq!(on(&cluster, 3, "allow --add daemon"), "n3 runs services as: nobody, daemon\n");
+    assert!(on(&cluster, 3, "allow --remove daemon").ends_with("as: nobody\n"));
+    assert_eq!(service(&cluster, 1, "job")["starts"], 1);
+    assert!(on(&cluster, 3, "allow --none --yes").contains("service job"));
     soon("the job ends", || service(&cluster, 1, "job")["node"].is_null());
 
     let dir = cluster.dir().join("state/seen");
     fs::create_dir(&dir).unwrap();
     refused(&cluster, 1, &["mount", "pulsar.services", dir.to_str().unwrap()], "-o ro");
+    pulsar(&cluster, 1, &["mount", "-o", "ro", "pulsar.services", dir.to_str().unwrap()]);
+    nix::mount::mount(None::<&str>, &dir, None::<&str>, nix::mount::MsFlags::MS_REMOUNT, None::<&str>).unwrap();
+    let written = ["new", "catalog.a"].map(|name| fs::write(dir.join(name), "x").map_err(|error| error.kind()));
+    nix::mount::umount(&dir).unwrap();
+    assert_eq!(written, [Err(std::io::ErrorKind::ReadOnlyFilesystem); 2]);
     for command in ["fs delete pulsar.services --yes", "fs rename pulsar.services other"] {
         refused(&cluster, 1, &words(command), "remove them first");
     }

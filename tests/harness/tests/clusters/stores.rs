@@ -178,6 +178,9 @@ fn a_store_lives_from_add_to_remove() {
     on(&cluster, 1, "kv add s --listen 6379 --partitions 3 --max-memory 3M");
     assert!(refusal(&cluster, "kv add t --listen 6379").contains("belongs to store s"));
     assert!(refusal(&cluster, "ha remove s").contains("pulsar kv"));
+    assert!(refusal(&cluster, "fs delete pulsar.journals --yes").contains("remove them first"));
+    assert!(refusal(&cluster, "allow --none").contains("the listener of store s"));
+    assert!(connect_to(&cluster, 2, "[::1]:6379").is_some());
     let (mut caller, value) = (Caller::new(&cluster, 3), "x".repeat(600_000));
     caller.ask(&format!("hset h f v;rpush {{a}}l 1 2;set {{a}}1 {value};set {{a}}2 {value}"));
     assert!(caller.ask("set {a}3 x").starts_with("OOM"));
@@ -213,9 +216,14 @@ fn a_full_pool_refuses_only_growth() {
     let (mut caller, value) = (Caller::new(&cluster, 2), "x".repeat(1 << 20));
     (0..20).for_each(|number| _ = caller.ask(&format!("set early{number} {value}")));
     inside(&cluster, 1, "cat /dev/zero >n1/filler 2>/dev/null || sync n1/filler");
-    let count = (0..200).take_while(|number| caller.ask(&format!("set {number} {value}")) == "OK").count();
-    inside(&cluster, 1, "cat /dev/zero >>n1/filler 2>/dev/null || sync n1/filler");
-    assert!(caller.ask("set a 1").contains("disks of the cluster are full"), "after {count} values");
+    let mut count = 0;
+    // A compaction can take the last space for a moment, and return it when it fails.
+    let is_full = (0..3).any(|_| {
+        count += (count..200).take_while(|number| caller.ask(&format!("set {number} {value}")) == "OK").count();
+        inside(&cluster, 1, "cat /dev/zero >>n1/filler 2>/dev/null || sync n1/filler");
+        caller.ask("set early0 1").contains("disks of the cluster are full")
+    });
+    assert!(is_full, "after {count} values");
     assert_eq!([caller.ask("del 0"), caller.ask("dbsize")], ["1".into(), (20 + count - 1).to_string()]);
     soon("status tells", || {
         // A failed compaction returns its space, so the pool can have room again.
@@ -240,4 +248,31 @@ fn status_names_a_port_in_use() {
     on(&cluster, 1, "ha remove other");
     soon("n2 listens", || codes(&cluster, 3).is_empty());
     assert_eq!(Caller::new(&cluster, 2).ask("ping"), "PONG");
+}
+
+/// The survivor has a copy of the catalog, but only a part of the journals.
+#[test]
+#[ignore = "long: loses two nodes for good"]
+fn services_survive_the_loss_of_journals() {
+    let cluster = with_network();
+    on(&cluster, 1, "ha add web --ip 10.77.0.80");
+    on(&cluster, 1, "kv add s --listen 6379");
+    let status: Value = serde_json::from_str(&on(&cluster, 1, "status --json")).unwrap();
+    let mirror = status["mirrors"].as_array().unwrap().iter().find(|mirror| mirror["fs"] == "pulsar.services").unwrap();
+    let survivor: usize = mirror["copies"][0]["node"].as_str().unwrap()[1..].parse().unwrap();
+    let printed = on(&cluster, 1, "apply --print");
+    for node in 1..=3 {
+        let settings = fs::read_to_string(cluster.config(node)).unwrap();
+        let dir = settings.lines().find_map(|line| line.strip_prefix("state_dir = ")).unwrap().trim_matches('"');
+        let file = cluster.config(node).with_file_name(dir).join("services.toml");
+        soon("each node has the descriptions", || fs::read_to_string(&file).is_ok_and(|text| text.contains(&printed)));
+    }
+    cluster.kill(&[1, 2, 3]);
+    on(&cluster, survivor, "recover --accept-loss");
+    cluster.start(&[survivor]);
+    soon("the address runs", || {
+        let said = cluster.pulsar(survivor, &["ha", "status", "web"]).unwrap().text;
+        said.contains("running") && said.contains(&format!(" n{survivor} "))
+    });
+    assert_eq!(on(&cluster, survivor, "apply --print"), printed);
 }
