@@ -26,26 +26,27 @@ pub(crate) fn directory(settings: &Path) -> PathBuf {
     settings.with_file_name(DIRECTORY)
 }
 
-/// Runs the programs for each event, until the daemon exits.
-pub(crate) async fn follow(log: &EventLog, directory: &Path, cluster: &str, node: &str) {
+/// Runs the programs for each event, until the daemon exits. `ended` hears of each event for which a program has run.
+pub(crate) async fn follow(log: &EventLog, directory: &Path, cluster: &str, node: &str, ended: impl Fn(&Event)) {
     let mut newest = log.newest();
     let mut seen = 0;
     while newest.wait_for(|newest| *newest > seen).await.is_ok() {
         let news = log.since(seen);
         seen = news.last().map_or(seen, |event| event.seq);
-        tell(&news, directory, cluster, node).await;
+        tell(&news, directory, cluster, node, &ended).await;
     }
 }
 
 /// Runs the programs for these events.
-pub(crate) async fn tell(news: &[Event], directory: &Path, cluster: &str, node: &str) {
+pub(crate) async fn tell(news: &[Event], directory: &Path, cluster: &str, node: &str, ended: impl Fn(&Event)) {
     let found = directory.to_path_buf();
     let Programs { safe, refusals } = tokio::task::spawn_blocking(move || programs(&found)).await.unwrap_or_default();
     refusals.iter().for_each(|refusal| tracing::warn!("{refusal}"));
-    for event in news {
+    for event in news.iter().filter(|_| !safe.is_empty()) {
         for program in &safe {
             run(program, event, cluster, node).await;
         }
+        ended(event);
     }
 }
 
@@ -181,7 +182,7 @@ mod tests {
         let out = dir.path().join("out");
         let lines = || std::fs::read_to_string(&out).unwrap_or_default().lines().count();
         tokio::select! {
-            () = follow(&log, dir.path(), "c", "n1") => {}
+            () = follow(&log, dir.path(), "c", "n1", |_| {}) => {}
             () = async { while lines() < 4 { tokio::time::sleep(Duration::from_millis(5)).await } } => {}
         }
         let place = dir.path().display();

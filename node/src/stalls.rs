@@ -45,6 +45,7 @@ pub(crate) struct Stalls(Mutex<Known>);
 #[derive(Default)]
 struct Known {
     own: Option<(Instant, Progress)>,
+    is_held_up: bool,
     missed_tokens: Vec<ObjectId>,
     holders: Vec<(ObjectId, NodeId)>,
     /// The last answer of each node that is up, with its time.
@@ -97,6 +98,11 @@ impl Node {
         self.describe(&[Stall { waiter: Waiter::Threads, on: Awaited::Itself, idle }], &[])
     }
 
+    /// Whether programs on this node wait for a disk or for another node. That begins long before a stall shows in the status.
+    pub fn is_held_up(&self) -> bool {
+        self.stalls.0.lock().is_held_up
+    }
+
     /// The holders of those tokens that this node manages.
     pub(crate) fn holders(&self, objects: &[ObjectId]) -> Vec<(ObjectId, NodeId)> {
         objects.iter().flat_map(|object| self.sld().holders(*object).into_iter().map(|node| (*object, node))).collect()
@@ -124,6 +130,7 @@ impl Node {
             None if was_stalled => self.events().add(Kind::Stall, false, "the work of this node advances again"),
             _ => {}
         }
+        known.is_held_up = watch.is_held_up(now);
         known.missed_tokens = watch.missed_tokens(now);
         known.own = Some((now, progress));
     }

@@ -8,8 +8,10 @@
 //! Excludes: one seat's term (`seat`), and the commands (`admin`).
 
 use crate::calls::Calls;
-use crate::groups::catalog::Term;
+use crate::groups::catalog::{Service, Term};
+use crate::groups::hooks::LateHook;
 use crate::groups::lock::{self, Lock};
+use crate::groups::rehearsal::{self, Series};
 use crate::groups::world::{Offer, World};
 use crate::report::Overview;
 use crate::safety::Safety;
@@ -73,6 +75,10 @@ pub(crate) enum Question {
     Log(Name, Part),
     /// Send a [`Survey`] of these services, if this node could run units.
     Survey(Vec<Spec>),
+    /// Send the [`crate::Findings`] about these services, which a change would bring.
+    Rehearse(Vec<Service>),
+    /// Bring the findings about these services in the offer up to date.
+    RehearseAgain(Vec<Name>),
 }
 
 /// The daemon's plans.
@@ -110,8 +116,10 @@ pub struct Services {
     /// The newest survey, with its time.
     survey: Mutex<(Survey, Instant)>,
     pub(crate) safety: Safety,
+    pub(crate) rehearsals: Mutex<BTreeMap<Name, Series>>,
+    pub(crate) late_hooks: Mutex<BTreeMap<Name, LateHook>>,
     has_agent: AtomicBool,
-    wake: Notify,
+    pub(crate) wake: Notify,
 }
 
 /// The keepers expect a restart of the daemon until this is dropped.
@@ -151,6 +159,8 @@ impl Services {
             offered: tokio::sync::Mutex::default(),
             survey: Mutex::default(),
             safety: Safety::default(),
+            rehearsals: Mutex::default(),
+            late_hooks: Mutex::default(),
             has_agent: AtomicBool::new(false),
             wake: Notify::new(),
         });
@@ -188,7 +198,12 @@ impl Services {
                     Question::Survey(specs) if this.machine.means().allows(ROOT) => {
                         serde_json::to_value(this.machine.survey(specs, Default::default()).await).ok()
                     }
-                    Question::Survey(_) => None,
+                    Question::Rehearse(drafts) => serde_json::to_value(this.rehearse_drafts(&drafts).await).ok(),
+                    Question::RehearseAgain(names) if this.has_agent.load(Ordering::Relaxed) => {
+                        this.rehearse_again(&names).await;
+                        Some(true.into())
+                    }
+                    Question::Survey(_) | Question::RehearseAgain(_) => None,
                 }
             })
         }));
@@ -239,7 +254,14 @@ impl Services {
 
     /// The means of this machine, with the newest survey.
     pub(crate) fn means(&self) -> Means {
-        Means { survey: self.survey.lock().0.clone(), doors: self.doors.lock().clone(), ..self.machine.means() }
+        let (findings, late_hooks) = (self.findings(), self.late_hooks());
+        Means {
+            survey: self.survey.lock().0.clone(),
+            doors: self.doors.lock().clone(),
+            findings,
+            late_hooks,
+            ..self.machine.means()
+        }
     }
 
     /// The result of this machine's trial of CRIU.
@@ -327,7 +349,7 @@ impl Services {
     }
 
     /// Writes this node's offer if it has changed. Returns whether it has.
-    async fn offer(&self) -> Outcome<bool> {
+    pub(crate) async fn offer(&self) -> Outcome<bool> {
         let mut offered = self.offered.lock().await;
         let (store, (fs, _)) = (Store::open(&self.node).await?, self.node.filesystem(store::FS_NAME).await?);
         let life = lock::life(&self.node).ok_or_else(|| Failure::new("this node is no member"))?;
@@ -374,23 +396,26 @@ impl Services {
         let world = if must_read { Some(self.refresh().await) } else { None };
         self.open_doors();
         self.renew_survey(SURVEY_AGE_MAX).await;
+        world.iter().flatten().for_each(|world| self.judge_hooks(world));
+        let unrehearsed = self.rehearse();
         // A new offer wakes this task again, and can change the choice.
         if !self.offer().await?
             && let Some(world) = world.transpose()?
         {
-            self.take_seats(&world, free);
+            self.take_seats(&world, &unrehearsed, free);
             self.follow_copies(&world);
         }
         Ok(())
     }
 
     /// `free` remembers since when this node has been a candidate for a seat, and after which term.
-    fn take_seats(self: &Arc<Self>, world: &World, free: &mut BTreeMap<(Name, Term), Instant>) {
+    fn take_seats(self: &Arc<Self>, world: &World, unrehearsed: &BTreeSet<Name>, free: &mut BTreeMap<(Name, Term), Instant>) {
         let (now, before) = (self.node.cluster().now(), std::mem::take(free));
         for (seat, wait) in world.place(self.node.cluster().local()) {
             let key = (seat.clone(), world.records.get(&seat).map(|record| record.term).unwrap_or_default());
             let since = before.get(&key).copied().unwrap_or(now);
             let is_busy = self.seats.borrow().contains_key(&seat) || self.plans.borrow().closes;
+            let wait = if unrehearsed.contains(&seat) { wait.max(rehearsal::TIME_MAX) } else { wait };
             if now.since(since) >= wait && !is_busy {
                 self.set_stage(&seat, Stage::Passing);
                 let resident = world.catalog.get(&seat).filter(|service| service.is_resident()).cloned();

@@ -1,10 +1,12 @@
 //! The machine below the services. The daemon has the real one, and the simulator its own.
 
 use crate::checkpoints::cell::Pipe;
-use crate::messages::{Directive, Edition, Report};
+use crate::groups::catalog::Service;
+use crate::messages::{Directive, Edition, Mount, Report};
 use crate::spec::{ROOT, Spec};
 use crate::{Door, Name, Services};
 use cluster::BoxFuture;
+use core::net::IpAddr;
 use kv::script::{Input, Interpreter, Output};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,9 +31,17 @@ pub struct Means {
     pub survey: Survey,
     /// The doors that it has tried to open, each with its error.
     pub doors: Vec<(Door, Option<String>)>,
+    /// The results of its rehearsals, as far as they have found anything.
+    pub findings: BTreeMap<Name, Findings>,
+    /// The services whose hook has ended here after another node had started them, each with its number of starts at that time.
+    pub late_hooks: BTreeMap<Name, u64>,
 }
 
 impl Means {
+    pub(crate) fn findings(&self, service: &Service) -> Option<&Findings> {
+        self.findings.get(&service.name).filter(|found| found.edition == service.edition)
+    }
+
     pub(crate) fn allows(&self, user: &str) -> bool {
         self.allowed.iter().any(|allowed| allowed == user || allowed == ROOT)
     }
@@ -90,6 +100,37 @@ pub struct Survey {
     pub edition: Edition,
 }
 
+/// A start that a machine should try without its effects.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rehearsal {
+    /// The name of the service.
+    pub name: Name,
+    /// Its edition.
+    pub edition: Edition,
+    /// Its description. That has a check only if the machine should run it.
+    pub spec: Spec,
+    /// The mount of its directory.
+    pub mount: Option<Mount>,
+    /// Whether the node could take the service. Otherwise the machine runs nothing, and only looks for the addresses.
+    pub is_fit: bool,
+}
+
+/// The result of a [`Rehearsal`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Findings {
+    /// The edition of the service.
+    pub edition: Edition,
+    /// Why the start would fail, as the end of a sentence about the node.
+    pub fault: Option<String>,
+    /// The addresses of the service that the machine has in its own settings.
+    pub taken: Vec<IpAddr>,
+    /// The ids of the service's user and of its directory's owner, by their names on this machine.
+    pub users: Option<BTreeMap<String, u32>>,
+    /// The result of the check, if it has run. The error ends a sentence about the check.
+    pub check: Option<Result<(), String>>,
+}
+
 /// A connection to a keeper. The keeper takes its end for the end of the daemon.
 pub struct Link {
     /// The times in these directives are on the cluster's clock.
@@ -133,6 +174,11 @@ pub trait Machine: Send + Sync {
     /// Looks for the users and the units of some services, and at some libraries.
     fn survey(&self, _specs: Vec<Spec>, _libraries: BTreeSet<String>) -> BoxFuture<'_, Survey> {
         Box::pin(std::future::ready(Survey::default()))
+    }
+
+    /// Tries a start without its effects. `None` if the machine cannot tell, because a step hangs.
+    fn rehearse(&self, _rehearsal: Rehearsal) -> BoxFuture<'_, Option<Findings>> {
+        Box::pin(std::future::ready(None))
     }
 
     /// Listens at these doors, and at no others. Returns the error of each. A later call tries again.

@@ -27,6 +27,9 @@ pub struct Permit {
     pub is_calm: bool,
     /// Whether the daemon is about to restart. Otherwise its end is a crash.
     pub expects_restart: bool,
+    /// Whether calls on this node wait for a disk or for another node. No restart could help a service that suffers from that.
+    #[serde(default)]
+    pub is_stalled: bool,
 }
 
 /// Whether a service may run.
@@ -72,6 +75,9 @@ pub struct Member {
     /// What its cell does. The daemon adds it.
     #[serde(default)]
     pub phase: Phase,
+    /// By how much its own term exceeds that of the seat.
+    #[serde(default)]
+    pub term_lead: u32,
 }
 
 /// Everything that a keeper should run.
@@ -88,6 +94,17 @@ pub struct Orders {
     pub members: Vec<Member>,
     /// The failures of the members from this position on never end the term, because a move would not help.
     pub stays_from: Option<usize>,
+    /// The members from this position on follow a program, which must not restart for them. Only a fault of the node moves them.
+    pub spares_from: Option<usize>,
+    /// The [`Failures::late`] of the earlier terms.
+    pub late: BTreeMap<Name, u32>,
+}
+
+impl Orders {
+    /// Whether a service that runs may continue. A change of its edition does not count.
+    pub(crate) fn keeps(&self, name: &Name) -> bool {
+        self.members.iter().take_while(|member| !matches!(member.gate, Gate::Shut(_))).any(|member| member.name == *name)
+    }
 }
 
 /// From the daemon to the keeper, five times a second.
@@ -129,6 +146,8 @@ pub struct Failures {
     pub count: u32,
     /// The service of the last one, and what it did.
     pub last: Option<(Name, Reason)>,
+    /// How often each program was not ready in time. Each time doubles its limit.
+    pub late: BTreeMap<Name, u32>,
 }
 
 /// The state of a seat's services.
@@ -151,6 +170,10 @@ pub struct Progress {
     pub has_given_up: bool,
     /// Whether a shutdown is the reason for that, and no failure.
     pub is_leaving: bool,
+    /// Whether the first service has been ready in this term.
+    pub has_served: bool,
+    /// The [`crate::Findings::users`] of the services that run. The daemon adds them.
+    pub users: BTreeMap<Name, BTreeMap<String, u32>>,
     /// The figures of a partition, once it serves calls.
     pub usage: Option<Usage>,
     /// The same for a troupe's leader.

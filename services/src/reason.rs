@@ -54,6 +54,7 @@ reasons! {
     whole {
         AboutToStart = "is about to start",
         NotReady = "is not ready yet",
+        FailsCheck = "is not ready, because its check fails",
         Stopping = "is stopping",
         Stopped = "is stopped",
         Leaving = "leaves its node",

@@ -49,9 +49,14 @@ impl World {
             own.min_by_key(|problem| std::cmp::Reverse(problem.level))
         };
         let problems = self.catalog.wholes().flat_map(|whole| [worst(whole), self.deafness(whole)]).flatten();
-        let problems = problems.chain(self.catalog.services.iter().filter_map(|service| self.stray(service)));
+        let problems = problems.chain(self.catalog.services.iter().flat_map(|service| self.intrusions(service)));
         let standby = self.catalog.standby.iter().map(|node| node_name(&self.config, *node)).collect();
         Overview { problems: problems.collect(), services, standby }
+    }
+
+    /// The problems that nodes other than its owner cause a service.
+    fn intrusions(&self, service: &Service) -> impl Iterator<Item = Problem> {
+        [self.stray(service), self.taken_address(service), self.late_hook(service)].into_iter().flatten()
     }
 
     /// The status of a service with all its parts.

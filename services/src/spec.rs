@@ -24,6 +24,12 @@ pub const NOBODY: &str = "nobody";
 const START_TIME: Duration = Duration::from_secs(60);
 /// The same for a service that has only addresses. Its server runs already, so one check decides.
 const CHECK_TIME: Duration = Duration::from_secs(6);
+/// The default pause between two checks of a service that is ready.
+const CHECK_EVERY: Duration = Duration::from_secs(2);
+/// The same for a service that has only addresses. Its move restarts nothing, so it may come sooner.
+const ADDRESS_CHECK_EVERY: Duration = Duration::from_secs(1);
+/// The default time limit of a check.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The default of `stop_time`.
 const STOP_TIME: Duration = Duration::from_secs(30);
 /// The same for a service that takes a last checkpoint.
@@ -218,6 +224,16 @@ impl Spec {
     /// How long the service may take to become ready.
     pub fn start_time(&self) -> Duration {
         self.start_time.unwrap_or(if self.has_program() || self.ip.is_empty() { START_TIME } else { CHECK_TIME })
+    }
+
+    /// The pause between two checks.
+    pub fn check_every(&self) -> Duration {
+        if self.has_program() || self.ip.is_empty() { CHECK_EVERY } else { ADDRESS_CHECK_EVERY }
+    }
+
+    /// How long a check may take.
+    pub fn check_timeout(&self) -> Duration {
+        CHECK_TIMEOUT
     }
 
     /// How long the service may take to end.

@@ -72,9 +72,10 @@ pub(super) async fn start(
     let left = Left { handed, held, opens, had_locks: locks.objects().next().is_some(), had_seats: services::has_seats(&locks) };
     let running = join_cluster(state, &settings, listen, &opened).await?;
     let node = start_node(config, &settings, commit, &running, opened, (locks, open_files), &left.held).await?;
-    keep_up(&node, config, &settings, &running);
+    keep_up(&node, &settings, &running);
     let mounts = Mounts::new(node.clone(), &settings, holders);
     let commands = commands(&node, mounts, config, &settings, &running, listen.ip(), sockets);
+    run_hooks(&commands, &running);
     let (server, stopped) = (Server::bind(&settings.control)?, commands.stop.subscribe());
     monitor::start(&commands, &settings);
     node.events().add(Kind::Daemon, false, format!("pulsard started, version {} (commit {commit})", env!("CARGO_PKG_VERSION")));
@@ -162,12 +163,23 @@ async fn start_node(
 }
 
 /// Starts the node's tasks in the background.
-fn keep_up(node: &Arc<Node>, config: &Path, settings: &Settings, running: &Running) {
+fn keep_up(node: &Arc<Node>, settings: &Settings, running: &Running) {
     node.keep_up(Upkeep { scrub_days: settings.scrub_days, collect_after: Duration::from_secs(settings.gc_after_s.into()) });
-    let (log, directory) = (node.events().clone(), hooks::directory(config));
-    let (cluster, name) = (running.identity.cluster_name.clone(), running.identity.name.clone());
-    node.spawn(async move { hooks::follow(&log, &directory, &cluster, &name).await });
     node.spawn(follow_room(Arc::downgrade(node), running.lacks_room.clone()));
+}
+
+fn run_hooks(commands: &Commands, running: &Running) {
+    let (log, directory) = (commands.node.events().clone(), hooks::directory(&commands.config));
+    let (cluster, name) = (running.identity.cluster_name.clone(), running.identity.name.clone());
+    let services = Arc::downgrade(&commands.services);
+    commands.node.spawn(async move {
+        hooks::follow(&log, &directory, &cluster, &name, |event| {
+            if let (Kind::ServiceStarted, Some(service), Some(services)) = (event.kind, &event.service, services.upgrade()) {
+                services.hooks_ended(service);
+            }
+        })
+        .await;
+    });
 }
 
 /// Reports when the state directory runs out of space, and when it has space again.

@@ -84,7 +84,7 @@ impl Daemon {
     /// Gives the hooks and the other nodes a moment to hear of a loss.
     async fn tell_of_loss(&self, news: &[Event]) {
         let (directory, identity) = (hooks::directory(&self.commands.config), &self.running.identity);
-        let hooks = hooks::tell(news, &directory, &identity.cluster_name, &identity.name);
+        let hooks = hooks::tell(news, &directory, &identity.cluster_name, &identity.name, |_| {});
         let others = async { self.running.cluster.lease_valid() && self.commands.node.share_losses().await };
         let _ = tokio::time::timeout(LAST_NEWS_MAX, async { tokio::join!(hooks, others) }).await;
     }

@@ -19,21 +19,14 @@ impl World {
     }
 
     /// Whether a service must end its program on the way to `next`, and then continue it.
-    fn interrupts(&self, old: &Service, next: &Catalog) -> bool {
-        let Some((owner, new)) = self.holder(&old.seat).zip(next.get(&old.name).filter(|new| new.born == old.born)) else {
+    pub(crate) fn interrupts(&self, old: &Service, next: &Catalog) -> bool {
+        let Some(new) = next.get(&old.name).filter(|new| new.born == old.born && self.holder(&old.seat).is_some()) else {
             return false;
         };
-        if self.stopped_before(old).is_some() {
-            return false;
-        }
         let Some(place) = next.active(&new.seat).position(|other| other.name == new.name) else { return false };
         let restarts = |new: &Service| self.catalog.get(&new.name).is_none_or(|old| old.edition != new.edition);
-        let leaves = |new: &Service| self.preference(owner, &new.spec).is_none();
-        new.seat != old.seat
-            || next.active(&new.seat).take(place + 1).any(restarts)
-            || next.group(&new.seat).any(leaves)
-            || next.moves.get(&new.seat).is_some_and(|order| self.catalog.moves.get(&new.seat) != Some(order))
-            || next.standby.contains(&owner) && !self.catalog.standby.contains(&owner)
+        let is_kept_in = |world: &World| world.expected_orders(&old.seat).is_some_and(|orders| orders.keeps(&old.name));
+        is_kept_in(self) && (next.active(&new.seat).take(place + 1).any(restarts) || !is_kept_in(&self.with(next)))
     }
 }
 

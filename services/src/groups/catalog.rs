@@ -42,6 +42,9 @@ pub(crate) struct Home {
 pub(crate) struct Move {
     pub term: Term,
     pub to: Option<NodeId>,
+    /// The node to which the seat returns if the next term fails at its start.
+    #[serde(default)]
+    pub from: Option<NodeId>,
 }
 
 /// A service in the catalog, or one part of a store or a troupe. All parts have the description of the whole.
@@ -79,6 +82,7 @@ pub(crate) struct Catalog {
     pub retiring: BTreeSet<Name>,
     /// By seat.
     pub moves: BTreeMap<Name, Move>,
+    pub terms: super::terms::Terms,
     pub standby: Vec<NodeId>,
     #[serde(flatten)]
     unknown: Unknown,

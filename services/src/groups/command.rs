@@ -1,13 +1,16 @@
 //! The commands that all products have: `add`, `remove`, `pulsar apply` and `pulsar node standby`.
 
-use super::catalog::Service;
+use super::catalog::{Move, Service};
 use super::edit::{self, Change};
 use crate::admin::{Answers, find_as, note};
 use crate::language::Entry;
+use crate::messages::ServiceState;
 use crate::spec::{Kind, Spec};
 use crate::{Name, Services};
+use cluster::NodeId;
 use node::admin::find_node;
 use node::failure::{Failure, Outcome};
+use node::report::status::node_name;
 use std::sync::Arc;
 
 impl Services {
@@ -23,6 +26,8 @@ impl Services {
             }
             entries.put_into(catalog)
         });
+        let world = self.look().await?;
+        Box::pin(self.admit_change(&world, &edit::preview(&world, &change)?)).await?;
         self.edit(change, answers).await?;
         self.until_serving(&[name], answers).await
     }
@@ -38,7 +43,11 @@ impl Services {
                 return Err(Failure::new(refusal));
             }
         }
-        self.until_listening(names, answers).await.map(|()| ready)
+        self.until_listening(names, answers).await?;
+        let services = || names.iter().filter_map(|name| world.catalog.get(name));
+        self.rehearse_everywhere(&world, |seat| services().any(|service| service.seat == *seat)).await;
+        let now = self.look().await?;
+        Ok(Vec::from_iter([ready].into_iter().chain(services().flat_map(|service| now.doubts(service)))).join("\n"))
     }
 
     /// `prune`: the services whose data may be deleted, unless nothing is to be removed.
@@ -68,6 +77,7 @@ impl Services {
         });
         let world = self.look().await?;
         let next = edit::preview(&world, &change)?;
+        Box::pin(self.admit_change(&world, &next)).await?;
         let plan = world.catalog.plan_for(&next);
         for line in &plan {
             note(answers, line).await;
@@ -109,8 +119,10 @@ impl Services {
 
     pub(crate) async fn standby(self: &Arc<Self>, name: &str, cancel: bool, answers: &Answers) -> Outcome<String> {
         let (node, name) = find_node(&self.node.config(), name).map(|(id, node)| (id, node.name.clone()))?;
+        let before = self.look().await?;
         if !cancel {
             self.until_tried(answers).await?;
+            self.rehearse_everywhere(&before, |seat| before.holder(seat) == Some(node)).await;
         }
         let own = name.clone();
         let change: Change = Box::new(move |world, catalog| {
@@ -134,9 +146,49 @@ impl Services {
         if cancel {
             return Ok(format!("{name} takes services again; 'pulsar ha move' brings some back"));
         }
-        let moving =
-            world.seats_of(node).filter(|seat| !world.catalog.is_member(seat)).flat_map(|seat| world.catalog.active(seat));
-        let ready = self.until_ready(&Vec::from_iter(moving.map(|service| service.name.clone())), answers).await?;
+        let moving = world.seats_of(node).filter(|seat| !world.catalog.is_member(seat)).flat_map(|seat| world.needed(seat));
+        let moving = Vec::from_iter(moving.map(|service| service.name.clone()));
+        let ready = match self.until_ready(&moving, answers).await {
+            Err(failure) if !before.catalog.standby.contains(&node) => {
+                return Err(Box::pin(self.take_back(node, &moving, failure, answers)).await);
+            }
+            ready => ready?,
+        };
         Ok(format!("{ready}\n{name} is on standby; 'pulsar node standby {name} --cancel' ends that").trim_start().into())
+    }
+
+    /// Undoes a move or a standby that has failed: the services that have not arrived return to their old node.
+    pub(crate) async fn take_back(
+        self: &Arc<Self>,
+        node: NodeId,
+        names: &[Name],
+        failure: Failure,
+        answers: &Answers,
+    ) -> Failure {
+        let own = names.to_vec();
+        let change: Change = Box::new(move |world, catalog| {
+            catalog.standby.retain(|other| *other != node);
+            let after = world.with(catalog);
+            // A start that is still under way may be a long recovery.
+            let has_failed = |service: &&Service| {
+                !matches!(world.state_of(service).0, ServiceState::Running | ServiceState::Done) && !world.is_starting(service)
+            };
+            for Service { seat, .. } in own.iter().filter_map(|name| world.catalog.get(name)).filter(has_failed) {
+                let term = world.records.get(seat).map(|record| record.term).unwrap_or_default();
+                if world.holder(seat) != Some(node) && after.fit(node, seat) > 0 {
+                    catalog.moves.insert(seat.clone(), Move { term, to: Some(node), from: None });
+                }
+            }
+            Ok(())
+        });
+        let back = async {
+            self.edit(change, answers).await?;
+            self.until_ready(names, answers).await
+        };
+        let name = node_name(&self.node.config(), node);
+        match back.await {
+            Ok(ready) => Failure::new(format!("{failure}\nso {name} takes services again, and {ready}")),
+            Err(second) => Failure::new(format!("{failure}\nthe return to {name} has failed too: {second}")),
+        }
     }
 }

@@ -4,7 +4,8 @@
 //! - A change that is refused writes nothing, and creates no file system.
 //! - A service ends before another seat gets its name, its address or its unit.
 
-use super::catalog::{Catalog, Edition, Home, Service, Term};
+use super::catalog::{Catalog, Edition, Home, Move, Service, Term};
+use super::lack::Effect;
 use super::lock::{self, Lock};
 use super::world::{CATALOG, World};
 use crate::admin::{Answers, note};
@@ -38,7 +39,23 @@ pub(crate) type Change = Box<dyn Fn(&World, &mut Catalog) -> Outcome<()> + Send 
 pub(super) fn preview(world: &World, change: &Change) -> Outcome<Catalog> {
     let mut next = world.catalog.clone();
     (next.edition, next.retiring) = (Edition(next.edition.0 + 1), BTreeSet::new());
-    change(world, &mut next).map(|()| next)
+    change(world, &mut next)?;
+    bring_followers(world, &mut next);
+    Ok(next)
+}
+
+/// Moves each group whose owner cannot run a follower that the administrator has just asked for. No owner does that by itself.
+fn bring_followers(world: &World, next: &mut Catalog) {
+    let after = world.with(next);
+    for (seat, &(owner, term)) in &world.holders {
+        let kept = after.reach(owner, seat, |effect| effect <= Effect::NoSeat);
+        let is_new = |new: &Service| !world.catalog.active(seat).any(|old| old.name == new.name && old.spec == new.spec);
+        let is_lacking =
+            after.catalog.active(seat).nth(kept).is_some_and(|new| kept > 0 && is_new(new) && !world.is_ready(&new.name));
+        if is_lacking && after.offers.keys().any(|other| after.fit(*other, seat) > kept) {
+            next.moves.insert(seat.clone(), Move { term, to: None, from: Some(owner) });
+        }
+    }
 }
 
 /// Descriptions that fit this cluster, each with the mount of its directory.
@@ -216,6 +233,7 @@ impl Services {
             self.until_down(&world.catalog, &retiring, answers).await?;
             next.edition.0 += 1;
         }
+        Box::pin(self.carry_terms(&world.catalog, &mut next)).await?;
         self.publish(&next, life).await?;
         // The next change tries again.
         if let Err(error) = self.sweep(&next).await {

@@ -1,14 +1,18 @@
-//! Finds out why a node cannot run a service.
+//! Answers one question: could this service start on that node now?
+//!
+//! [`World::lacks`] lists all that speaks against it, and the [`Effect`] of each [`Lack`] says what follows. The choice of an owner, its
+//! orders, the guards and the waits of the commands, and the status all derive from that list.
 
 use super::catalog::Service;
 use super::world::{Offer, World};
 use crate::kind::SeatKind;
-use crate::messages::Mount;
+use crate::messages::{Mount, ServiceState};
 use crate::spec::Spec;
-use crate::{Means, Trial, UnitFault};
+use crate::{Means, Name, Trial, UnitFault};
 use cluster::NodeId;
 use node::report::status::node_name;
 use std::fmt;
+use std::sync::LazyLock;
 
 /// Why a node cannot take a service. As text, it continues a sentence about the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,19 +47,54 @@ pub(crate) enum Lack {
     SameLabel(String),
     /// The node that runs the unit by itself.
     Stray(String),
+    /// The service in its `after` that is not ready.
+    After(Name),
+    /// See [`crate::Findings::fault`].
+    Rehearsal(String),
+    /// See [`crate::Findings::check`].
+    Check(String),
+    /// The name and the id of a user on the last node that has run the service.
+    UserId(String, u32),
+}
+
+/// What follows from a lack, the mildest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Effect {
+    /// Nothing. No lack has this effect, so it is the limit for a node that lacks nothing.
+    None,
+    /// The start would probably fail. A rehearsal can be wrong, so the node still takes its turn when the others have failed.
+    Doubt,
+    /// Each node would have to wait. So the node takes the seat, and starts the service later.
+    Waits,
+    /// The node takes no seat, but an owner may start the service.
+    NoSeat,
+    /// The node must not start the service, but one that runs may continue.
+    NoStart,
+    /// The service must end on this node.
+    NoRun,
 }
 
 impl Lack {
-    /// Whether it only prevents a start, so that a service that runs on a node with these means may continue.
-    pub(super) fn spares_running(&self, means: &Means) -> bool {
+    /// Its effect on a node with these means.
+    pub(crate) fn effect(&self, means: &Means) -> Effect {
         match self {
+            Lack::Rehearsal(_) | Lack::Check(_) | Lack::UserId(..) => Effect::Doubt,
+            Lack::Stray(_) | Lack::After(_) => Effect::Waits,
+            Lack::Removed | Lack::Down | Lack::Leaving | Lack::Standby | Lack::Stopping => Effect::NoSeat,
+            Lack::SameNode(_) | Lack::SameLabel(_) => Effect::NoSeat,
+            Lack::Version(_) | Lack::User(_) | Lack::TriesCriu | Lack::Criu(_) | Lack::Library(_) | Lack::Unit(..) => {
+                Effect::NoStart
+            }
             // The mounts of a new daemon appear a moment after its seats.
-            Lack::FileSystem | Lack::Mount(_) | Lack::SameMount(_) => means.awaits_mounts,
-            Lack::Version(_) | Lack::User(_) | Lack::TriesCriu | Lack::Criu(_) | Lack::Library(_) | Lack::Unit(..) => true,
-            _ => false,
+            Lack::FileSystem | Lack::Mount(_) | Lack::SameMount(_) if means.awaits_mounts => Effect::NoStart,
+            Lack::FileSystem | Lack::Mount(_) | Lack::SameMount(_) => Effect::NoRun,
+            Lack::Selection(_) | Lack::Consent(_) | Lack::Keeper(_) | Lack::Label(_) | Lack::Systemd => Effect::NoRun,
         }
     }
 }
+
+/// The means of a node without an offer.
+static NOTHING: LazyLock<Means> = LazyLock::new(Means::default);
 
 impl fmt::Display for Lack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -67,7 +106,7 @@ impl fmt::Display for Lack {
             Lack::Stopping => write!(f, "is stopping"),
             Lack::Selection(on) => write!(f, "is not selected by --on {}", on.join(",")),
             Lack::Consent(user) => write!(f, "does not allow {user} (run 'pulsar allow --add {user}' there)"),
-            Lack::Keeper(why) | Lack::Criu(why) => f.write_str(why),
+            Lack::Keeper(why) | Lack::Criu(why) | Lack::Rehearsal(why) => f.write_str(why),
             Lack::Label(key) => write!(f, "has no label {key} (run 'pulsar node label')"),
             Lack::Version(key) => write!(f, "may not know the option {key:?} (upgrade all nodes)"),
             Lack::Systemd => write!(f, "runs no systemd"),
@@ -81,6 +120,9 @@ impl fmt::Display for Lack {
             Lack::SameNode(title) => write!(f, "already runs {title}"),
             Lack::SameLabel(title) => write!(f, "has the same label as {title}"),
             Lack::Stray(node) => write!(f, "must wait until {node} stops the unit"),
+            Lack::After(other) => write!(f, "must wait until {other} is ready"),
+            Lack::Check(why) => write!(f, "fails the check, which {why}"),
+            Lack::UserId(user, id) => write!(f, "does not give user {user} the id {id}, which the service has used"),
         }
     }
 }
@@ -113,8 +155,8 @@ impl World {
         }
     }
 
-    /// Judges a node by its own means alone.
-    pub(super) fn lack(&self, node: NodeId, means: &Means, service: &Service) -> Option<Lack> {
+    /// What keeps a node from even rehearsing a service.
+    pub(super) fn unfitness(&self, node: NodeId, means: &Means, service: &Service) -> Option<Lack> {
         let (spec, user) = (&service.spec, service.spec.needs_consent_for());
         Some(if self.preference(node, spec).is_none() {
             Lack::Selection(spec.on.clone())
@@ -158,19 +200,74 @@ impl World {
         }
     }
 
-    /// Why a node cannot take a service now.
+    /// What a node's last rehearsal has found against a start.
+    fn doubt(&self, means: &Means, service: &Service) -> Option<Lack> {
+        let found = means.findings(service)?;
+        let used = self.records.get(&service.seat).and_then(|record| record.users.get(&service.name));
+        let other_id = || {
+            let (user, id) =
+                used?.iter().find(|(user, id)| found.users.as_ref().is_some_and(|own| own.get(*user) != Some(id)))?;
+            Some(Lack::UserId(user.clone(), *id))
+        };
+        found.fault.clone().map(Lack::Rehearsal).or_else(|| found.check.clone()?.err().map(Lack::Check)).or_else(other_id)
+    }
+
+    fn rival(&self, node: NodeId, service: &Service) -> Option<Lack> {
+        let rival = self.rivals(node, service).next()?;
+        Some(if self.holder(&rival.seat) == Some(node) { Lack::SameNode(rival.title()) } else { Lack::SameLabel(rival.title()) })
+    }
+
+    /// The means that a node offers.
+    pub(crate) fn means(&self, node: NodeId) -> &Means {
+        self.offers.get(&node).map_or(&*NOTHING, |offer| &offer.means)
+    }
+
+    /// All that speaks against a start of a service on a node with these means.
+    pub(crate) fn lacks(&self, node: NodeId, means: &Means, service: &Service) -> impl Iterator<Item = Lack> + use<> {
+        let awaited = service.spec.after.iter().find(|other| !self.catalog.parts(other).all(|part| self.is_ready(&part.name)));
+        let all = [
+            self.absence(node),
+            self.unfitness(node, means, service),
+            self.rival(node, service),
+            awaited.cloned().map(Lack::After),
+            self.stray_node(service).map(Lack::Stray),
+            self.doubt(means, service),
+        ];
+        all.into_iter().flatten()
+    }
+
+    /// The first of those lacks, by the node's offer.
     pub(crate) fn why_not(&self, node: NodeId, service: &Service) -> Option<Lack> {
-        let nothing = Means::default();
-        let own = || self.lack(node, self.offers.get(&node).map_or(&nothing, |offer| &offer.means), service);
-        let rival = || {
-            let rival = self.rivals(node, service).next()?;
-            Some(if self.holder(&rival.seat) == Some(node) {
-                Lack::SameNode(rival.title())
-            } else {
-                Lack::SameLabel(rival.title())
+        self.lacks(node, self.means(node), service).next()
+    }
+
+    /// The number of a seat's services, from the first one on, whose lacks on a node all have effects that `is_borne` accepts.
+    pub(crate) fn reach(&self, node: NodeId, seat: &Name, is_borne: impl Fn(Effect) -> bool) -> usize {
+        let means = self.means(node);
+        self.catalog.active(seat).take_while(|own| self.lacks(node, means, own).all(|lack| is_borne(lack.effect(means)))).count()
+    }
+
+    /// The number of a seat's services that a node would try.
+    pub(crate) fn fit(&self, node: NodeId, seat: &Name) -> usize {
+        self.reach(node, seat, |effect| effect <= Effect::Waits)
+    }
+
+    /// The services that a new owner must start, so that a move loses nothing. A follower that is down keeps no group in place.
+    pub(crate) fn needed<'a>(&'a self, seat: &'a Name) -> impl Iterator<Item = &'a Service> {
+        let is_up = |service: &Service| {
+            self.live(seat).is_none_or(|record| {
+                let state = record.progress.members.get(&service.name).map(|member| member.state);
+                matches!(state, Some(ServiceState::Starting | ServiceState::Running | ServiceState::Done))
             })
         };
-        self.absence(node).or_else(own).or_else(rival).or_else(|| self.stray_node(service).map(Lack::Stray))
+        self.catalog.active(seat).take_while(move |service| service.name == *seat || is_up(service))
+    }
+
+    /// The nodes beside this one that could take a seat over now.
+    pub(crate) fn others_for<'a>(&'a self, seat: &'a Name, node: NodeId) -> impl Iterator<Item = NodeId> {
+        let needed = self.needed(seat).count();
+        let could = move |other| self.reach(other, seat, |effect| effect == Effect::None) >= needed;
+        self.offers.keys().copied().filter(move |other| *other != node && could(*other))
     }
 
     /// The name of a node that runs a service's unit outside the cluster's control.

@@ -1,20 +1,26 @@
 //! Gives each seat one owner, whatever the seat runs.
 //!
-//! - The cores: `catalog` says what the administrator wants, and `world` adds what the nodes do. `lack` says why a node cannot
-//!   run a service, `place` chooses the owners, and [`handover`] keeps two of them apart.
+//! - The cores: `catalog` says what the administrator wants, and `world` adds what the nodes do. `lack` says whether a service
+//!   could start on a node, `place` chooses the owners, and [`handover`] keeps two of them apart.
+//! - `rehearsal` lets each node try the starts without their effects, and `hooks` notices a hook that has outlasted its term.
 //! - `seat` runs one term under the seat's `lock`. `resident` does that for a seat without a keeper.
-//! - `edit` changes the catalog for a command, and `wait` watches the owners act on the change.
+//! - `edit` changes the catalog for a command, and `wait` watches the owners act on the change. `admit` refuses a
+//!   change that would do harm, and `terms` keeps the term of a service from falling.
 //! - `command` and `report` have what the commands and the reports of all products share.
 
+mod admit;
 pub(crate) mod catalog;
 mod command;
 pub(crate) mod edit;
 pub mod handover;
+pub(crate) mod hooks;
 pub(crate) mod lack;
 pub(crate) mod lock;
 pub(crate) mod place;
+pub(crate) mod rehearsal;
 mod report;
 pub(crate) mod resident;
 mod seat;
+mod terms;
 pub(crate) mod wait;
 pub(crate) mod world;

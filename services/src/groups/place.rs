@@ -4,6 +4,7 @@
 //! case that one does not act.
 
 use super::catalog::{Service, Term};
+use super::lack::{Effect, Lack};
 use super::world::World;
 use crate::messages::{Gate, Member, Orders, Progress};
 use crate::reason::Reason;
@@ -17,17 +18,20 @@ use std::time::Duration;
 
 /// How long each candidate waits for the one before it.
 const PATIENCE: Duration = Duration::from_secs(5);
+/// The longest pause for an address whose server answers again.
+const PAUSE_WHILE_HEALTHY: Duration = Duration::from_secs(1);
 
 impl World {
-    /// The number of a seat's services that a node could run, from the first one on.
-    pub(crate) fn fit(&self, node: NodeId, seat: &Name) -> usize {
-        self.catalog.active(seat).take_while(|service| self.why_not(node, service).is_none()).count()
+    /// Whether a seat begins with an address alone, whose check passes on this node.
+    fn is_healthy(&self, node: NodeId, seat: &Name) -> bool {
+        let found = self.catalog.get(seat).and_then(|first| self.means(node).findings(first));
+        found.is_some_and(|found| found.check == Some(Ok(())))
     }
 
-    /// The nodes beside this one that could run all of a seat.
-    pub(crate) fn others_for<'a>(&'a self, seat: &'a Name, node: NodeId) -> impl Iterator<Item = NodeId> {
-        let all = self.catalog.active(seat).count();
-        self.offers.keys().copied().filter(move |other| *other != node && self.fit(*other, seat) == all)
+    /// The node that a seat has left for a move that has failed.
+    fn origin(&self, seat: &Name) -> Option<NodeId> {
+        let (order, record) = (self.catalog.moves.get(seat)?, self.records.get(seat)?);
+        order.from.filter(|_| record.term == order.term.next() && record.progress.has_given_up && !record.progress.has_served)
     }
 
     /// The nodes that can take a seat, the best one first. `loads` has the number of seats on each.
@@ -37,14 +41,15 @@ impl World {
         let order = self.catalog.moves.get(seat).filter(|order| record.is_some_and(|record| record.term == order.term));
         let mut nodes: Vec<NodeId> = self.offers.keys().copied().filter(|node| self.fit(*node, seat) > 0).collect();
         nodes.sort_by_cached_key(|&node| {
-            let is_passed_over = order.is_some_and(|order| order.to.is_some_and(|to| to != node));
+            let chosen = order.and_then(|order| order.to).or(self.origin(seat)).or(self.awaited(seat).map(|(last, _)| last));
             let is_left = order.is_some() && record.and_then(|record| record.node()) == Some(node);
-            let failure = failed.iter().position(|other| *other == node);
             (
-                Reverse(self.fit(node, seat)),
-                is_passed_over || self.awaited(seat).is_some_and(|(last, _)| last != node),
+                chosen.is_some_and(|chosen| chosen != node),
                 is_left,
-                failure,
+                Reverse(self.fit(node, seat)),
+                !self.is_healthy(node, seat),
+                failed.iter().position(|other| *other == node),
+                Reverse(self.reach(node, seat, |effect| effect != Effect::Doubt)),
                 self.preference(node, &first.spec),
                 loads.get(&node).copied(),
             )
@@ -82,67 +87,108 @@ impl World {
             return Duration::ZERO;
         }
         let repeats = history.terms.saturating_sub(history.nodes.len() as u32);
-        crate::programs::keeper::pause_after(repeats)
+        let pause = crate::programs::keeper::pause_after(repeats);
+        // A check that passes does not show that the start would work.
+        let has_recovered = self.is_healthy(best, seat) && !matches!(history.failures.last, Some((_, Reason::CannotStart(_))));
+        if has_recovered { pause.min(PAUSE_WHILE_HEALTHY) } else { pause }
+    }
+
+    /// Whether an owner must give its seat up. A node that could merely run more of it is no reason.
+    fn must_yield(&self, seat: &Name, (node, term): (NodeId, Term), means: &Means, progress: &Progress) -> bool {
+        let runs = |service: &Service| progress.members.get(&service.name).is_some_and(|member| member.runs.is_some());
+        let can_keep = |service: &&Service| {
+            let limit = if runs(service) { Effect::NoStart } else { Effect::NoSeat };
+            self.lacks(node, means, service).all(|lack| lack.effect(means) <= limit)
+        };
+        let kept = self.catalog.active(seat).take_while(can_keep).count();
+        // A node that has not looked at the newest services yet may lack the same things.
+        let others = || {
+            let is_informed = |other: &NodeId| *other != node && self.means(*other).survey.edition >= self.catalog.basis(seat);
+            self.offers.keys().copied().filter(is_informed)
+        };
+        let must_leave = match self.absence(node) {
+            None => false,
+            Some(_) if self.catalog.is_member(seat) => true,
+            Some(Lack::Standby) => self.others_for(seat, node).any(|able| others().any(|other| other == able)),
+            Some(_) => others().any(|other| self.fit(other, seat) >= kept),
+        };
+        let fails_check = progress.members.get(seat).is_some_and(|first| first.reason == Reason::FailsCheck);
+        kept == 0
+            || must_leave
+            || self.catalog.moves.get(seat).is_some_and(|order| order.term == term)
+            || self.must_give_way(node, seat)
+            || self.catalog.active(seat).nth(kept).is_some_and(runs) && others().any(|other| self.fit(other, seat) > kept)
+            || fails_check && others().any(|other| self.is_healthy(other, seat) && self.fit(other, seat) >= kept)
+    }
+
+    /// The orders of a seat's owner, as far as other nodes can tell. `None` if it has no owner that stays.
+    pub(crate) fn expected_orders(&self, seat: &Name) -> Option<Orders> {
+        let (owner, record) = (*self.holders.get(seat)?, self.live(seat)?);
+        self.orders(seat, owner, self.means(owner.0), &record.progress)
+    }
+
+    fn gate(&self, node: NodeId, means: &Means, service: &Service) -> Gate {
+        if service.is_stopped {
+            return Gate::Shut(Reason::Stopped);
+        }
+        let name = || node_name(&self.config, node);
+        let gate = |lack: Lack| match (lack.effect(means), lack) {
+            (Effect::None | Effect::Doubt | Effect::NoSeat, _) => None,
+            (_, Lack::After(other)) => Some(Gate::Wait(Reason::WaitsFor(other.to_string()))),
+            (_, Lack::Stray(other)) => Some(Gate::Wait(Reason::CannotStart(format!("{other} runs its unit")))),
+            (Effect::Waits | Effect::NoStart, lack) => Some(Gate::Wait(Reason::CannotStart(format!("{} {lack}", name())))),
+            (Effect::NoRun, lack) => Some(Gate::Shut(Reason::CannotRunBeside(format!("{}: {} {lack}", service.seat, name())))),
+        };
+        self.lacks(node, means, service).find_map(gate).unwrap_or(Gate::Open)
+    }
+
+    /// The position of the first service of a seat that follows a program.
+    pub(crate) fn first_follower(&self, seat: &Name) -> Option<usize> {
+        self.catalog.group(seat).position(|service| service.spec.has_program()).map(|at| at + 1)
     }
 
     /// The orders of an owner for its keeper. `None` if the owner must yield the seat. The owner's own `means` decide, whatever the
     /// store says about them.
     pub(crate) fn orders(&self, seat: &Name, (node, term): (NodeId, Term), means: &Means, progress: &Progress) -> Option<Orders> {
-        let runs = |service: &Service| progress.members.get(&service.name).is_some_and(|member| member.runs.is_some());
-        let can_run =
-            |service: &&Service| self.lack(node, means, service).is_none_or(|lack| lack.spares_running(means) && runs(service));
-        let fit = self.catalog.active(seat).take_while(can_run).count();
-        // A node that has not looked at the newest services yet may lack the same things.
-        let others =
-            self.offers.iter().filter(|(other, offer)| **other != node && offer.means.survey.edition >= self.catalog.basis(seat));
-        let best = others.map(|(other, _)| self.fit(*other, seat)).max().unwrap_or(0);
-        let is_moved = self.catalog.moves.get(seat).is_some_and(|order| order.term == term);
-        let can_leave = best == fit || self.catalog.is_member(seat);
-        if fit == 0 || best > fit || is_moved || can_leave && self.absence(node).is_some() || self.must_give_way(node, seat) {
+        if self.must_yield(seat, (node, term), means, progress) {
             return None;
         }
-        let name = node_name(&self.config, node);
-        let member = |service: &Service| {
-            let awaited =
-                service.spec.after.iter().find(|other| !self.catalog.parts(other).all(|part| self.is_ready(&part.name)));
-            let gate = match (self.lack(node, means, service), awaited) {
-                _ if service.is_stopped => Gate::Shut(Reason::Stopped),
-                (Some(lack), _) if lack.spares_running(means) => Gate::Wait(Reason::CannotStart(format!("{name} {lack}"))),
-                (Some(lack), _) => Gate::Shut(Reason::CannotRunBeside(format!("{seat}: {name} {lack}"))),
-                (None, Some(other)) => Gate::Wait(Reason::WaitsFor(other.to_string())),
-                (None, None) => self
-                    .stray_node(service)
-                    .map_or(Gate::Open, |other| Gate::Wait(Reason::CannotStart(format!("{other} runs its unit")))),
-            };
-            let mount = self.mount(means, service).ok().flatten();
-            Member {
-                name: service.name.clone(),
-                edition: service.edition,
-                gate,
-                spec: service.spec.clone(),
-                mount,
-                born: service.born,
-                phase: Default::default(),
-            }
+        let member = |service: &Service| Member {
+            name: service.name.clone(),
+            edition: service.edition,
+            gate: self.gate(node, means, service),
+            spec: service.spec.clone(),
+            mount: self.mount(means, service).ok().flatten(),
+            born: service.born,
+            phase: Default::default(),
+            term_lead: self.catalog.terms.lead(&service.name),
         };
-        let members = self.catalog.group(seat).map(member).collect();
-        let failed = self.history(seat).nodes;
-        let has_tried_all = self.others_for(seat, node).all(|other| failed.contains(&other));
-        // A follower that fails everywhere must not keep the services before it down.
-        let stays_from = has_tried_all.then_some(1);
-        Some(Orders { term, edition: self.catalog.edition, basis: self.catalog.basis(seat), members, stays_from })
+        let (failed, all) = (self.history(seat).nodes, self.catalog.active(seat).count());
+        let has_tried_all =
+            self.offers.keys().all(|other| *other == node || failed.contains(other) || self.fit(*other, seat) < all);
+        let basis = self.catalog.basis(seat);
+        Some(Orders {
+            term,
+            edition: self.catalog.edition,
+            basis,
+            members: self.catalog.group(seat).map(member).collect(),
+            // A follower that fails everywhere must not keep the services before it down.
+            stays_from: has_tried_all.then_some(1),
+            spares_from: self.first_follower(seat),
+            late: self.records.get(seat).map(|record| record.late_before(basis)).unwrap_or_default(),
+        })
     }
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::UnitFault;
     use crate::groups::catalog::Move;
     use crate::groups::catalog::tests::catalog;
     use crate::groups::world::{Offer, Record};
     use crate::messages::{Condition, ServiceState};
     use crate::spec::{ROOT, Spec};
+    use crate::{Findings, UnitFault};
     use cluster::Incarnation;
     use std::sync::Arc;
 
@@ -178,6 +224,93 @@ pub(crate) mod tests {
         record.progress.has_given_up = true;
         world.records.insert(a(), record);
         best.0
+    }
+
+    /// Lets a node hold the seat `a` in a new term, and run these services.
+    pub(crate) fn run_on(world: &mut World, node: u32, names: &[&str]) {
+        let mut record: Record =
+            world.records.remove(&a()).unwrap_or_default().succeed((NodeId(node), Incarnation(1)), &world.catalog, &a());
+        for name in names.iter().map(|name| name.parse().unwrap()) {
+            let runs = world.catalog.get(&name).map(|service| service.edition);
+            let condition = Condition { state: ServiceState::Running, reason: Reason::None, runs, starts: 1, inside: None };
+            record.progress.members.insert(name, condition);
+        }
+        world.holders.insert(a(), (NodeId(node), record.term));
+        world.records.insert(a(), record);
+    }
+
+    /// Sets what a node's rehearsal of `a` has found.
+    pub(crate) fn find(world: &mut World, node: u32, found: Findings) {
+        world.offers.get_mut(&NodeId(node)).unwrap().means.findings.insert(a(), found);
+    }
+
+    pub(crate) fn fault() -> Findings {
+        Findings { fault: Some("has no program".into()), ..Findings::default() }
+    }
+
+    #[test]
+    fn doubted_nodes_take_the_last_turns() {
+        let mut world = world("a");
+        find(&mut world, 1, fault());
+        assert_eq!([(); 3].map(|()| fail_once(&mut world)), [2, 3, 1]);
+    }
+
+    #[test]
+    fn no_move_leads_to_a_doubted_node() {
+        let mut world = world("a");
+        run_on(&mut world, 1, &["a"]);
+        world.catalog.standby.push(NodeId(1));
+        find(&mut world, 2, fault());
+        assert!(world.expected_orders(&a()).is_none());
+        world.records.get_mut(&a()).unwrap().users.insert(a(), [("pg".into(), 105)].into());
+        find(&mut world, 3, Findings { users: Some([("pg".into(), 106)].into()), ..Findings::default() });
+        assert!(world.expected_orders(&a()).is_some());
+        let problem = world.lacks_standby(&world.catalog.services[0]).unwrap().what;
+        assert!(problem.contains("n2 has no program, n3 does not give user pg the id 105"), "{problem}");
+    }
+
+    #[test]
+    fn a_stopped_dependency_prevents_a_move() {
+        let mut world = world("a.after = 'b'\nb");
+        run_on(&mut world, 1, &["a"]);
+        assert_eq!(world.others_for(&a(), NodeId(1)).count(), 0);
+        assert_eq!(world.expected_orders(&a()).unwrap().members[0].gate, Gate::Wait(Reason::WaitsFor("b".into())));
+    }
+
+    #[test]
+    fn a_failed_move_returns() {
+        let mut world = world("a");
+        run_on(&mut world, 3, &[]);
+        world.holders.clear();
+        world.catalog.moves.insert(a(), Move { term: Term(1), to: Some(NodeId(2)), from: Some(NodeId(3)) });
+        assert_eq!((fail_once(&mut world), taken(&world)), (2, ["", "", "a"].map(String::from).into()));
+        world.records.get_mut(&a()).unwrap().progress.has_served = true;
+        assert_eq!(taken(&world), ["a", "", ""], "a move leaves no rule behind");
+    }
+
+    #[test]
+    fn a_returning_node_moves_no_healthy_service() {
+        let mut world = world("a\nb.with = 'a'\nb.on = 'n1'");
+        run_on(&mut world, 2, &["a"]);
+        assert!(matches!(world.expected_orders(&a()).unwrap().members[1].gate, Gate::Shut(_)));
+        run_on(&mut world, 2, &["a", "b"]);
+        assert!(world.expected_orders(&a()).is_none(), "the follower would have to stop");
+    }
+
+    #[test]
+    fn an_address_follows_the_healthy_node() {
+        let mut world = world("a");
+        (0..99).for_each(|_| _ = fail_once(&mut world));
+        find(&mut world, 3, Findings { check: Some(Ok(())), ..Findings::default() });
+        assert_eq!(world.place(NodeId(3))[&a()], PAUSE_WHILE_HEALTHY);
+        run_on(&mut world, 1, &["a"]);
+        assert!(world.expected_orders(&a()).is_some());
+        world
+            .records
+            .values_mut()
+            .flat_map(|record| record.progress.members.values_mut())
+            .for_each(|own| own.reason = Reason::FailsCheck);
+        assert!(world.expected_orders(&a()).is_none());
     }
 
     #[test]
@@ -263,7 +396,7 @@ pub(crate) mod tests {
         };
         world.records.insert(a(), Record::default().succeed((NodeId(1), Incarnation(1)), &world.catalog, &a()));
         for (to, expected) in [(None, ["", "a", ""]), (Some(NodeId(3)), ["", "", "a"])] {
-            world.catalog.moves.insert(a(), Move { term: Term(1), to });
+            world.catalog.moves.insert(a(), Move { term: Term(1), to, from: Some(NodeId(1)) });
             assert_eq!(taken(&world), expected);
         }
         assert!(!stays(&world, 1, 1) && stays(&world, 3, 2));

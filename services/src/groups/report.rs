@@ -1,7 +1,7 @@
 //! The state of any service, whatever its kind, and the nodes that could take it.
 
 use super::catalog::Service;
-use super::lack::Lack;
+use super::lack::{Effect, Lack};
 use super::world::World;
 use crate::Name;
 use crate::messages::ServiceState;
@@ -16,9 +16,18 @@ impl World {
         nodes.filter_map(|(id, node)| Some(format!("{} {}", node.name, self.why_not(*id, service)?))).collect()
     }
 
-    /// Says why some nodes cannot run all of a seat.
+    /// A warning for each node that is eligible for a service, but has failed its rehearsal.
+    pub(crate) fn doubts(&self, service: &Service) -> Vec<String> {
+        let warning = |node: &NodeId| {
+            let lack = self.why_not(*node, service).filter(|lack| lack.effect(self.means(*node)) == Effect::Doubt)?;
+            Some(format!("warning: {} could not take over {}, because it {lack}", node_name(&self.config, *node), service.name))
+        };
+        self.offers.keys().filter(|node| self.holder(&service.seat) != Some(**node)).filter_map(warning).collect()
+    }
+
+    /// Says why some nodes cannot take a seat over.
     pub(crate) fn refusals_of(&self, seat: &Name, is_meant: impl Fn(NodeId) -> bool) -> String {
-        let why_not = |id| self.catalog.active(seat).find_map(|service| self.why_not(id, service));
+        let why_not = |id| self.needed(seat).find_map(|service| self.why_not(id, service));
         let nodes = self.config.nodes.iter().filter(|(id, _)| is_meant(**id));
         let reasons: Vec<String> = nodes.filter_map(|(id, node)| Some(format!("{} {}", node.name, why_not(*id)?))).collect();
         if reasons.is_empty() { "the cluster has no other node".into() } else { reasons.join(", ") }
@@ -35,11 +44,11 @@ impl World {
             name: service.name.to_string(),
             state,
             node: holder.map(|node| node_name(&self.config, node)),
-            term: record.map_or(0, |record| record.term.0.into()),
+            term: record.map_or(0, |record| u64::from(record.term.0) + u64::from(self.catalog.terms.lead(&service.name))),
             reason,
             seat: service.seat.to_string(),
             addresses: service.spec.ip.iter().map(ToString::to_string).collect(),
-            starts: record.map_or(0, |record| record.starts(service)),
+            starts: self.starts(service),
             ineligible: self.refusals(service),
             kind: service.spec.kind(),
             fs: service.home.as_ref().and_then(|home| self.config.filesystems.get(&home.fs)).map(|fs| fs.name.clone()),

@@ -13,7 +13,7 @@ use super::resident::Residence;
 use super::world::Record;
 use crate::agent::{Services, Stage, is_recovered};
 use crate::checkpoints::companion::Companions;
-use crate::messages::{Directive, Failures, Orders, Progress, Report, ServiceState};
+use crate::messages::{Directive, Orders, Permit, Progress, Report, ServiceState};
 use crate::programs::keeper::STUCK;
 use crate::reason::Reason;
 use crate::store::Store;
@@ -272,6 +272,7 @@ impl Seat<'_> {
                 let orders = orders.filter(|orders| sent.as_ref() != Some(orders) && yields.is_none());
                 let is_calm = cluster.now() < lease && is_recovered(&cluster.view().borrow());
                 let permit = tenure.permit(lease, is_calm, plan.restarts, *stored.borrow_and_update());
+                let permit = Permit { is_stalled: services.node.is_held_up(), ..permit };
                 if link.directives.try_send(Directive { permit, orders: orders.clone() }).is_ok() {
                     (sent, yields) = (orders.or(sent), yields.or(is_last.then_some(permit.serial)));
                 }
@@ -283,6 +284,7 @@ impl Seat<'_> {
             drop(insides.borrow_and_update());
             let mut complete = said.clone();
             companions.complete(&mut complete);
+            services.add_users(&mut complete);
             self.tell(&std::mem::replace(&mut progress, complete.clone()), &complete);
             let new = (tenure.marking(plan.restarts), progress.clone());
             word.send_if_modified(|old| std::mem::replace(old, new.clone()) != new);
@@ -324,7 +326,7 @@ impl Seat<'_> {
         let (marking, before) = word.borrow().clone();
         let mut last = before.clone();
         if let Some(why) = lost {
-            last.failures = Failures { count: last.failures.count + 1, last: Some((self.name.clone(), why.clone())) };
+            (last.failures.count, last.failures.last) = (last.failures.count + 1, Some((self.name.clone(), why.clone())));
             last.has_given_up = true;
             for member in last.members.values_mut().filter(|member| member.runs.is_some()) {
                 (member.state, member.reason) = (ServiceState::Failing, why.clone());

@@ -2,6 +2,7 @@
 
 use super::catalog::{Catalog, Service};
 use super::handover::Mark;
+use super::lack::Effect;
 use super::world::World;
 use crate::admin::{Answers, find};
 use crate::kind::SeatKind;
@@ -46,13 +47,13 @@ impl World {
 
     /// Whether a service is ready, and will stay where it is.
     fn has_arrived(&self, service: &Service) -> bool {
-        let seat = &service.seat;
-        let stays = |&(node, term): &(NodeId, _)| {
-            self.catalog.moves.get(seat).is_none_or(|order| order.term != term)
-                && self.preference(node, &service.spec).is_some()
-                && !(self.catalog.standby.contains(&node) && self.others_for(seat, node).next().is_some())
-        };
-        self.is_ready(&service.name) && self.holders.get(seat).is_some_and(stays)
+        self.is_ready(&service.name) && self.expected_orders(&service.seat).is_some_and(|orders| orders.keeps(&service.name))
+    }
+
+    /// Whether a start of a service is under way, even if an earlier one has failed.
+    pub(crate) fn is_starting(&self, service: &Service) -> bool {
+        let member = self.live(&service.seat).and_then(|record| record.progress.members.get(&service.name));
+        member.is_some_and(|member| member.state == ServiceState::Starting)
     }
 
     /// The services that will not become ready without help. Each comes with the service that is the cause.
@@ -62,16 +63,23 @@ impl World {
             let (seat, failed) = (&service.seat, self.history(&service.seat));
             let before: Vec<&Name> =
                 self.catalog.group(seat).map(|other| &other.name).take_while(|name| **name != service.name).collect();
-            let mut able = self.offers.keys().filter(|node| self.fit(**node, seat) > before.len()).peekable();
+            // A follower stays with the program before it.
+            let leader =
+                self.first_follower(seat).filter(|at| *at <= before.len()).and_then(|at| self.catalog.get(before[at - 1]));
+            let is_able = |node: &&NodeId| match leader.filter(|leader| self.has_arrived(leader)) {
+                Some(_) if self.holder(seat) != Some(**node) => false,
+                Some(_) => self.reach(**node, seat, |effect| effect <= Effect::NoSeat) > before.len(),
+                None => self.fit(**node, seat) > before.len(),
+            };
+            let mut able = self.offers.keys().filter(is_able).peekable();
             let is_culprit = failed.failures.last.as_ref().is_none_or(|(name, _)| *name == service.name);
             let stays = self
                 .live(seat)
                 .filter(|record| record.progress.basis == self.catalog.basis(seat) && record.progress.failures.count > 1);
             let has_failed = |node: &NodeId| failed.nodes.contains(node) || stays.and_then(|record| record.node()) == Some(*node);
-            let is_lost = able.peek().is_none() || is_culprit && able.all(has_failed);
+            let is_lost = able.peek().is_none() || is_culprit && able.all(has_failed) || self.stray_node(service).is_some();
             // A cell needs longer for its first checkpoint than a command waits for a service that has failed everywhere.
-            let member = self.live(seat).and_then(|record| record.progress.members.get(&service.name));
-            let is_trying = service.spec.is_kept() && member.is_some_and(|member| member.state == ServiceState::Starting);
+            let is_trying = service.spec.is_kept() && self.is_starting(service);
             let may_change = is_trying || self.awaits_trial(service);
             // The status keeps the last failure during a restore, which may well succeed.
             let is_stuck = self.status_of(service).state == ServiceState::Stuck && !self.may_renew(service) && !is_trying;

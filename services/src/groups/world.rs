@@ -57,6 +57,8 @@ pub(crate) struct Record {
     pub mark: Mark,
     #[serde(deserialize_with = "unknown::skip")]
     pub progress: Progress,
+    /// The ids with which each service has last run, in any term.
+    pub users: BTreeMap<Name, BTreeMap<String, u32>>,
     history: History,
     /// The catalog at the start of the term.
     began: Edition,
@@ -89,16 +91,23 @@ impl Record {
             return History::default();
         }
         let (mut history, own) = (self.history.clone(), &self.progress.failures);
-        history.failures = Failures {
-            count: history.failures.count.saturating_add(own.count),
-            last: own.last.clone().or(history.failures.last),
-        };
+        history.failures.count = history.failures.count.saturating_add(own.count);
+        history.failures.last = own.last.clone().or(history.failures.last);
+        for (name, count) in &own.late {
+            let all = history.failures.late.entry(name.clone()).or_default();
+            *all = all.saturating_add(*count);
+        }
         if let Some(node) = self.node().filter(|_| self.progress.has_given_up && !self.progress.is_leaving) {
             history.nodes.retain(|other| *other != node);
             history.nodes.push(node);
             history.terms = history.terms.saturating_add(1);
         }
         history
+    }
+
+    /// The late starts that count for this basis, without those of the newest term.
+    pub(crate) fn late_before(&self, basis: Edition) -> BTreeMap<Name, u32> {
+        if basis == self.progress.basis { self.history.failures.late.clone() } else { BTreeMap::new() }
     }
 
     /// Leaves out the starts of a removed service that had the same name.
@@ -120,6 +129,7 @@ impl Record {
             term,
             mark: Mark::Held,
             progress: Progress { term, basis, ..Progress::default() },
+            users: catalog.group(seat).filter_map(|own| Some((own.name.clone(), self.users.get(&own.name)?.clone()))).collect(),
             history: self.history(basis),
             began: catalog.edition,
             starts: catalog.group(seat).map(|service| (service.name.clone(), self.starts(service))).collect(),
@@ -136,6 +146,7 @@ impl Record {
         let cells = progress.members.iter().filter_map(|(name, member)| Some((name.clone(), member.inside.clone()?)));
         self.checkpoints.extend(cells.filter(|(_, inside)| inside.checkpoint_at.is_some()));
         self.progress = progress;
+        self.users.append(&mut self.progress.users);
         self.progress.members.values_mut().filter_map(|member| member.inside.as_mut()).for_each(|inside| inside.libraries = None);
     }
 }

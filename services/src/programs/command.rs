@@ -3,6 +3,7 @@
 use crate::admin::{Answers, find};
 use crate::groups::catalog::Move;
 use crate::groups::edit::Change;
+use crate::groups::lack::Lack;
 use crate::messages::ServiceState;
 use crate::{Name, Services};
 use node::admin::find_node;
@@ -34,24 +35,20 @@ impl Services {
 
     pub(crate) async fn start(self: &Arc<Self>, name: Name, how: Start, answers: &Answers) -> Outcome<String> {
         let (own, anew) = (name.clone(), how != Start::IfDown);
+        if anew {
+            self.rehearse_group(&name).await?;
+        }
         let change: Change = Box::new(move |world, catalog| {
-            let is_up = !find(catalog, &own)?.is_stopped && world.is_ready(&own);
-            if let Some(other) = find(catalog, &own)?.spec.after.iter().find(|other| anew && is_up && !world.is_ready(other)) {
-                return Err(Failure::new(format!(
-                    "service {own} keeps running, because it could not start again until {other} is ready"
-                )));
-            }
-            if let Some(other) = world.stray_node(find(catalog, &own)?).filter(|_| anew && is_up) {
-                return Err(Failure::new(format!(
-                    "service {own} keeps running, because it could not start again while {other} runs its unit"
-                )));
+            let service = find(&world.catalog, &own)?;
+            let restarted = world.catalog.active(&service.seat).skip_while(|other| other.name != own);
+            for other in restarted.filter(|other| anew && world.is_ready(&other.name)) {
+                // The checkpoint may be the cause, and the restart then gives it up.
+                world.require_start(other, |lack| how == Start::Anew && matches!(lack, Lack::Library(_)))?;
             }
             let edition = catalog.edition;
             // A slow start must continue.
-            let service = find(catalog, &own)?;
-            let member = world.live(&service.seat).and_then(|record| record.progress.members.get(&own));
-            let is_starting = member.is_some_and(|member| member.state == ServiceState::Starting);
-            let is_down = !is_starting && matches!(world.status_of(service).state, ServiceState::Failing | ServiceState::Stuck);
+            let is_down =
+                !world.is_starting(service) && matches!(world.state_of(service).0, ServiceState::Failing | ServiceState::Stuck);
             if let Some(service) = catalog.get_mut(&own).filter(|service| anew || is_down || service.is_stopped) {
                 (service.is_stopped, service.edition) = (false, edition);
                 service.born = if how == Start::Anew { edition } else { service.born };
@@ -68,6 +65,7 @@ impl Services {
     pub(crate) async fn move_to(self: &Arc<Self>, name: Name, to: Option<String>, answers: &Answers) -> Outcome<String> {
         let to = to.map(|to| find_node(&self.node.config(), &to).map(|(id, _)| id)).transpose()?;
         self.until_tried(answers).await?;
+        self.rehearse_group(&name).await?;
         let own = name.clone();
         let change: Change = Box::new(move |world, catalog| {
             let service = find(&world.catalog, &own)?;
@@ -81,19 +79,37 @@ impl Services {
                 let reasons = world.refusals_of(&service.seat, |node| node != owner && to.is_none_or(|to| to == node));
                 return Err(Failure::new(format!("service {own} cannot move: {reasons}")));
             }
-            catalog.moves.insert(service.seat.clone(), Move { term, to });
+            catalog.moves.insert(service.seat.clone(), Move { term, to, from: Some(owner) });
             Ok(())
         });
         let world = self.edit(change, answers).await?;
         let seat = &find(&world.catalog, &name)?.seat;
-        let names = Vec::from_iter(world.catalog.active(seat).map(|service| service.name.clone()));
-        let ready = self.until_ready(&names, answers).await?;
-        match (to, self.look().await?.holder(seat)) {
-            (Some(to), holder) if holder != Some(to) => {
+        let Some(owner) = world.holder(seat) else { return self.until_ready(&[name], answers).await };
+        // The move may serve to bring up a follower that the owner cannot run.
+        let gained = to.map(|to| world.fit(to, seat)).filter(|fit| *fit > world.fit(owner, seat)).unwrap_or(0);
+        let needed = Vec::from_iter(world.needed(seat).map(|service| service.name.clone()));
+        let names = Vec::from_iter(world.catalog.active(seat).take(gained.max(needed.len())).map(|service| service.name.clone()));
+        let ready = match self.until_ready(&names, answers).await {
+            Err(failure) if to != Some(owner) && !world.catalog.standby.contains(&owner) => {
+                return Err(Box::pin(self.take_back(owner, &needed, failure, answers)).await);
+            }
+            ready => ready?,
+        };
+        let now = self.look().await?;
+        let holder = now.holder(seat);
+        match to.or_else(|| now.history(seat).nodes.last().copied().filter(|_| holder == Some(owner))) {
+            Some(to) if holder != Some(to) => {
                 let to = node_name(&world.config, to);
                 Err(Failure::new(format!("{to} has not taken it, so {ready}; 'pulsar ha logs {name} --node {to}' shows why")))
             }
             _ => Ok(ready),
         }
+    }
+
+    async fn rehearse_group(&self, name: &Name) -> Outcome<()> {
+        let world = self.look().await?;
+        let own = &find(&world.catalog, name)?.seat;
+        self.rehearse_everywhere(&world, |seat| seat == own).await;
+        Ok(())
     }
 }

@@ -3,20 +3,22 @@
 //! Invariants:
 //! - Without a permit, the programs are frozen, the addresses are gone, and nothing starts.
 //! - A service starts only when all before it are ready. One service starts or stops at a time.
-//! - Checks and start times count only while the cluster is calm.
+//! - Checks and start times count only while the cluster is calm, and while no stall holds up this node.
+//! - The failure of a follower restarts no program before it, unless the node is at fault.
 
 use crate::Name;
 use crate::checkpoints::report;
 use crate::messages::{Condition, Directive, Failures, Gate, Member, Orders, Permit, Progress, Report, ServiceState};
 use crate::reason::Reason;
+use crate::spec::TIME_MAX;
 use cluster::Instant;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The pause between two checks of a service that is ready.
-const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// The same before it is ready.
+/// The pause between two checks before a service is ready.
 const CHECK_EARLY: Duration = Duration::from_millis(300);
+/// A check that takes this long may be waiting for a mount.
+const CHECK_SLOW: Duration = Duration::from_secs(1);
 /// This many failed checks in a row are a failure.
 const MISSES_MAX: u32 = 3;
 /// A command without a check is ready when it has lived this long.
@@ -97,6 +99,7 @@ enum Check {
     /// A failure counts only if the cluster has been calm all the time.
     Running {
         counts: bool,
+        since: Calm,
     },
 }
 
@@ -105,7 +108,10 @@ enum Check {
 struct Run {
     member: Member,
     phase: Phase,
+    /// Each stall moves this on.
     began: Calm,
+    /// How long it may take to become ready.
+    limit: Duration,
     check: Check,
     misses: u32,
     /// The result of the last failed check.
@@ -126,6 +132,11 @@ pub struct Keeper {
     failures: Failures,
     /// The last failure, or else the keeper's start.
     quiet_since: Instant,
+    /// The last failure that was not that of a spared follower.
+    struck_at: Option<Instant>,
+    /// The number of failures in a row of the service that has failed last.
+    streak: u32,
+    has_served: bool,
     /// Nothing starts before this time.
     paused_until: Instant,
     has_given_up: bool,
@@ -147,6 +158,9 @@ impl Keeper {
             starts: BTreeMap::new(),
             failures: Failures::default(),
             quiet_since: now,
+            struck_at: None,
+            streak: 0,
+            has_served: false,
             paused_until: now,
             has_given_up: false,
             is_leaving: false,
@@ -188,6 +202,7 @@ impl Keeper {
             out.insert(0, if self.is_frozen { Action::Freeze } else { Action::Thaw });
         }
         self.watch(&mut out);
+        self.has_served |= self.runs.first().is_some_and(|run| run.phase == Phase::Ready);
         self.doom();
         if !self.is_frozen {
             self.stop_next(&mut out);
@@ -202,12 +217,18 @@ impl Keeper {
 
     fn pass_time(&mut self, now: Instant) {
         let passed = now.since(std::mem::replace(&mut self.now, now));
-        if self.is_calm() {
-            self.calm += passed;
-        } else {
-            self.runs.iter_mut().filter(|run| matches!(run.check, Check::Running { .. })).for_each(|run| {
-                run.check = Check::Running { counts: false };
-            });
+        let (is_calm, is_stalled) = (self.is_calm(), self.permit.is_stalled);
+        self.calm += if is_calm { passed } else { Duration::ZERO };
+        for run in &mut self.runs {
+            if let Check::Running { counts, since } = &mut run.check {
+                let may_suffer = run.member.spec.dir.is_some() || self.calm - *since >= CHECK_SLOW;
+                *counts &= is_calm && !(is_stalled && may_suffer);
+            }
+            run.began += if is_calm && is_stalled { passed } else { Duration::ZERO };
+            // The failures that have earned a start its time must outlast it.
+            if run.limit > run.member.spec.start_time() && matches!(run.phase, Phase::Launching | Phase::Starting) {
+                self.quiet_since = now;
+            }
         }
         if self.is_steady() {
             self.failures = Failures::default();
@@ -251,7 +272,7 @@ impl Keeper {
 
     fn obey(&mut self, orders: Orders) {
         if orders.basis != self.orders.basis {
-            (self.failures, self.paused_until) = (Failures::default(), self.now);
+            (self.failures, self.struck_at, self.paused_until) = (Failures::default(), None, self.now);
         }
         for member in &orders.members {
             if let Some(run) = self.run(&member.name).filter(|run| run.member.edition == member.edition) {
@@ -272,7 +293,7 @@ impl Keeper {
     fn checked(&mut self, name: &Name, result: Result<(), String>, out: &mut Vec<Action>) {
         let calm = self.calm;
         let Some(run) = self.run(name) else { return };
-        let Check::Running { counts } = run.check else { return };
+        let Check::Running { counts, .. } = run.check else { return };
         match result {
             Ok(()) => {
                 run.misses = 0;
@@ -283,7 +304,7 @@ impl Keeper {
             Err(why) if counts => (run.misses, run.miss) = (run.misses + 1, Some(why)),
             Err(_) => {}
         }
-        run.check = Check::Due(calm + if run.phase == Phase::Ready { CHECK_EVERY } else { CHECK_EARLY });
+        run.check = Check::Due(calm + if run.phase == Phase::Ready { run.member.spec.check_every() } else { CHECK_EARLY });
         if run.phase == Phase::Ready && run.misses >= MISSES_MAX {
             let why = Reason::FailedChecks(format!(
                 "{MISSES_MAX} checks in a row: the last one {}",
@@ -300,13 +321,20 @@ impl Keeper {
         (run.must_end, run.failure) = (true, Some(why.clone()));
         let can_restart = may_pass && run.member.spec.has_program();
         out.push(Action::Note(name.clone(), format!("{name} {why}")));
-        self.failures = Failures { count: self.failures.count + 1, last: Some((name.clone(), why)) };
-        self.quiet_since = self.now;
-        if self.failures.count > 1 || !can_restart {
-            let position = self.orders.members.iter().position(|member| member.name == *name);
-            self.has_given_up = self.orders.stays_from.is_none() || position < self.orders.stays_from;
-            self.paused_until = self.now + pause_after(self.failures.count.saturating_sub(2));
+        // A recovery can need more time than any trial has shown, and would otherwise begin again for ever.
+        if can_restart && matches!(why, Reason::Late(_)) {
+            *self.failures.late.entry(name.clone()).or_default() += 1;
         }
+        let before = self.failures.last.replace((name.clone(), why));
+        self.streak = if before.is_some_and(|(last, _)| last == *name) { self.streak.saturating_add(1) } else { 1 };
+        (self.failures.count, self.quiet_since) = (self.failures.count.saturating_add(1), self.now);
+        let position = self.orders.members.iter().position(|member| member.name == *name);
+        let is_from = |first: Option<usize>| first.is_some() && position >= first;
+        let is_spared = may_pass && is_from(self.orders.spares_from);
+        let is_second = !is_spared && self.struck_at.replace(self.now).is_some_and(|at| self.now.since(at) < MEMORY);
+        self.has_given_up = !is_spared && (is_second || !can_restart) && !is_from(self.orders.stays_from);
+        let must_pause = self.streak > 1 || is_second || !can_restart;
+        self.paused_until = self.now + if must_pause { pause_after(self.streak.saturating_sub(2)) } else { Duration::ZERO };
     }
 
     /// Runs the checks that are due, and enforces the time limits.
@@ -314,7 +342,7 @@ impl Keeper {
         let (now, calm, is_calm, mut late) = (self.now, self.calm, self.is_calm(), Vec::new());
         for run in &mut self.runs {
             let (name, spec, age) = (&run.member.name, &run.member.spec, calm - run.began);
-            let has_settled = age >= spec.start_time() || matches!(run.check, Check::Due(started) if started + SETTLE <= calm);
+            let has_settled = age >= run.limit || matches!(run.check, Check::Due(started) if started + SETTLE <= calm);
             let (is_done, is_restoring) = (run.member.phase == report::Phase::Done, run.member.phase == report::Phase::Restoring);
             match run.phase {
                 Phase::Stopping(since) if now.since(since) >= spec.stop_time() => {
@@ -327,16 +355,16 @@ impl Keeper {
                 {
                     run.phase = Phase::Ready;
                 }
-                Phase::Launching | Phase::Starting if age >= spec.start_time() => {
+                Phase::Launching | Phase::Starting if age >= run.limit => {
                     let miss = run.miss.as_ref().map(|why| format!(": its last check {why}")).unwrap_or_default();
-                    let time = humantime::format_duration(spec.start_time());
+                    let time = humantime::format_duration(run.limit);
                     late.push((name.clone(), Reason::Late(format!("{time}{miss}"))));
                 }
                 _ => {}
             }
             let is_due = is_calm && !is_done && !run.must_end && matches!(run.check, Check::Due(at) if at <= calm);
             if let (true, Phase::Starting | Phase::Ready, Some(line)) = (is_due, run.phase, &spec.check) {
-                run.check = Check::Running { counts: true };
+                run.check = Check::Running { counts: !(self.permit.is_stalled && spec.dir.is_some()), since: calm };
                 // The checks of a slow start would push the program's own lines out of sight.
                 out.push(Action::Check(name.clone(), line.clone(), run.phase == Phase::Ready || run.misses == 0));
             }
@@ -394,7 +422,10 @@ impl Keeper {
         let Some(member) = self.first_unready().filter(|member| member.gate == Gate::Open).cloned() else { return };
         *self.starts.entry(member.name.clone()).or_default() += 1;
         out.push(Action::Start(Box::new(member.clone())));
+        let late = [&self.orders.late, &self.failures.late].into_iter().filter_map(|late| late.get(&member.name));
+        let factor = late.fold(1, |factor: u32, count| factor.saturating_mul(2u32.saturating_pow(*count)));
         self.runs.push(Run {
+            limit: member.spec.start_time().saturating_mul(factor).min(TIME_MAX),
             member,
             phase: Phase::Launching,
             began: self.calm,
@@ -422,6 +453,8 @@ impl Keeper {
             is_steady: self.is_steady(),
             has_given_up: self.has_given_up,
             is_leaving: self.is_leaving,
+            has_served: self.has_served,
+            users: BTreeMap::new(),
             usage: None,
             roster: None,
         };
@@ -437,6 +470,7 @@ impl Keeper {
             Some(Run { failure: Some(why), .. }) => (ServiceState::Failing, why.clone()),
             Some(Run { must_end: true, .. }) => (ServiceState::Waiting, Reason::Stopping),
             Some(Run { phase: Phase::Ready, .. }) => (ServiceState::Running, Reason::None),
+            Some(run) if run.misses > 0 && !run.member.spec.has_program() => (ServiceState::Starting, Reason::FailsCheck),
             Some(_) => (ServiceState::Starting, Reason::NotReady),
             None => (ServiceState::Waiting, self.why_down(name)),
         };

@@ -3,7 +3,7 @@
 use crate::groups::catalog::Service;
 use crate::groups::world::World;
 use crate::messages::ServiceState;
-use node::report::status::{Level, Problem, ServiceStatus};
+use node::report::status::{Level, Problem, ServiceStatus, node_name};
 
 /// A restart and a move explain this many failures. A service with more is failing, even while it runs.
 const FAILURES_USUAL: u32 = 2;
@@ -25,7 +25,13 @@ impl World {
             (ServiceState::Stopped | ServiceState::Done, _) => None,
             (ServiceState::Failing, _) => Some(failing(Level::Bad, what.clone())),
             (ServiceState::Starting, _) => Some(down(Level::Warning, format!("wait; {logs}"))),
-            (ServiceState::Waiting, _) => Some(down(Level::Bad, format!("'pulsar ha status {name}' shows what each node lacks"))),
+            (ServiceState::Waiting, _) => Some(down(
+                Level::Bad,
+                match self.better_owner(service) {
+                    Some(node) => format!("'pulsar ha move {name} {node}' starts it, but restarts its group"),
+                    None => format!("'pulsar ha status {name}' shows what each node lacks"),
+                },
+            )),
             (ServiceState::Stuck, _) => {
                 let node = status.node.as_deref().unwrap_or_default();
                 Some(down(
@@ -38,6 +44,25 @@ impl World {
             }
             (ServiceState::Running, _) => self.lacks_standby(service),
         }
+    }
+
+    /// The name of a node that could run a follower with its group, if the owner cannot.
+    fn better_owner(&self, service: &Service) -> Option<String> {
+        let (seat, owner) = (&service.seat, self.holder(&service.seat)?);
+        let place = self.catalog.active(seat).position(|other| other.name == service.name)?;
+        let node = self.others_for(seat, owner).find(|node| self.fit(*node, seat) > place && self.fit(owner, seat) <= place)?;
+        Some(node_name(&self.config, node))
+    }
+
+    /// Finds a node that has an address of a service in its own settings.
+    pub(crate) fn taken_address(&self, service: &Service) -> Option<Problem> {
+        let (node, ip) =
+            self.offers.iter().find_map(|(node, offer)| Some((*node, offer.means.findings(service)?.taken.first()?)))?;
+        let node = node_name(&self.config, node);
+        let what =
+            format!("node {node} has the address {ip} of service {} in its own settings, so clients may reach it", service.name);
+        let action = format!("remove the address on {node}, and whatever has set it, such as keepalived");
+        Some(Problem { code: "address_not_free".into(), level: Level::Warning, what, action })
     }
 
     /// Finds a node that runs a service's unit outside the cluster's control.

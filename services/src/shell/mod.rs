@@ -17,7 +17,7 @@ use crate::checkpoints::cell::Pipe;
 use crate::messages::Directive;
 use crate::programs::shell::{cgroup, launch, log, process, program, unit};
 use crate::spec::Spec;
-use crate::{Door, Excerpt, Link, Machine, Means, Name, Part, Services, Survey};
+use crate::{Door, Excerpt, Findings, Link, Machine, Means, Name, Part, Rehearsal, Services, Survey};
 use cluster::{BoxFuture, Cluster};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -170,6 +170,10 @@ impl Machine for Linux {
         Box::pin(async move {
             spawn_blocking(move || survey::survey(&specs, libraries, || keepers.units())).await.unwrap_or_default()
         })
+    }
+
+    fn rehearse(&self, rehearsal: Rehearsal) -> BoxFuture<'_, Option<Findings>> {
+        Box::pin(crate::programs::shell::rehearse::run(&self.site, rehearsal))
     }
 
     fn listen(&self, doors: &[Door], services: &Arc<Services>) -> Vec<Option<String>> {

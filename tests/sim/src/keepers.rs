@@ -14,7 +14,7 @@ use services::messages::{Directive, Member, Report};
 use services::programs::keeper::{Action, Input, Keeper};
 use services::spec::Spec;
 use services::troupes::member;
-use services::{Excerpt, Link, Machine, Means, Name, Part, Reason, Survey, Trial};
+use services::{Excerpt, Findings, Link, Machine, Means, Name, Part, Reason, Rehearsal, Survey, Trial};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,6 +53,8 @@ struct Host {
     clock: LeaseClock,
     /// Since when it allows no user.
     refuses_since: Option<Instant>,
+    /// Whether the commands of the services can start here.
+    has_programs: bool,
     /// Until then, neither its keepers nor their programs run.
     frozen_until: Instant,
     /// Until then, its daemon's messages do not reach the keepers.
@@ -73,7 +75,14 @@ pub(super) struct Floor {
 impl Floor {
     pub(super) fn new(clocks: impl Iterator<Item = LeaseClock>, rng: Rng, planted: Option<Planted>) -> Arc<Mutex<Floor>> {
         let now = Instant::now();
-        let host = |clock| Host { clock, refuses_since: None, frozen_until: now, mute_until: now, keepers: BTreeMap::new() };
+        let host = |clock| Host {
+            clock,
+            refuses_since: None,
+            has_programs: true,
+            frozen_until: now,
+            mute_until: now,
+            keepers: BTreeMap::new(),
+        };
         Arc::new(Mutex::new(Floor {
             hosts: clocks.map(host).collect(),
             rng,
@@ -96,6 +105,10 @@ impl Floor {
     pub(super) fn allow(&mut self, node: usize, allows: bool) {
         let since = &mut self.hosts[node].refuses_since;
         *since = (!allows).then(|| since.unwrap_or_else(Instant::now));
+    }
+
+    pub(super) fn install(&mut self, node: usize, has_programs: bool) {
+        self.hosts[node].has_programs = has_programs;
     }
 
     /// Ends a keeper, or one of its programs.
@@ -172,6 +185,9 @@ impl Floor {
                     keeper.is_frozen = action == Action::Freeze;
                     continue;
                 }
+                Action::Start(member) if !host.has_programs && needs_program(&member.spec) => {
+                    (Input::Exited(member.name, Reason::CannotStart("it has no program".into())), 300)
+                }
                 Action::Start(member) => {
                     if host.refuses_since.is_some_and(|since| since.elapsed() > CONSENT_LAG) {
                         self.violation.get_or_insert(format!("n{} starts {} without consent", node + 1, member.name));
@@ -201,6 +217,10 @@ impl Floor {
         self.check();
         Some((report, if left.is_zero() { TICK } else { left.min(TICK) } + Duration::from_millis(1 + self.rng.below(LAG_MS))))
     }
+}
+
+fn needs_program(spec: &Spec) -> bool {
+    spec.has_program() && spec.troupe.is_none()
 }
 
 /// The keeper's process.
@@ -308,6 +328,16 @@ impl Machine for SimMachine {
     fn survey(&self, specs: Vec<Spec>, _: BTreeSet<String>) -> BoxFuture<'_, Survey> {
         let is_tried = self.floor.lock().traits.has_criu && specs.iter().any(|spec| spec.troupe.is_some());
         Box::pin(std::future::ready(Survey { criu: is_tried.then_some(Trial::Passed), ..Survey::default() }))
+    }
+
+    fn rehearse(&self, Rehearsal { spec, is_fit, .. }: Rehearsal) -> BoxFuture<'_, Option<Findings>> {
+        Box::pin(async move {
+            let lag = Duration::from_millis(self.floor.lock().rng.below(LAG_MS));
+            sleep(lag).await;
+            let lacks_program = is_fit && needs_program(&spec) && !self.floor.lock().hosts[self.node].has_programs;
+            let check = spec.check.filter(|_| is_fit).map(|_| Ok(()));
+            Some(Findings { fault: lacks_program.then(|| "has no program".into()), check, ..Findings::default() })
+        })
     }
 
     fn attach(&self, service: &Name) -> BoxFuture<'_, Option<Pipe>> {

@@ -206,6 +206,10 @@ impl<'a> Run<'a> {
                 self.world.cover("clock speed");
                 self.world.clock(node).clone().set_speed(self.world.rng.below(100_000) as i64 - 50_000);
             }
+            12 => {
+                self.world.cover("program missing");
+                self.floor.lock().install(node, self.world.rng.percent(30));
+            }
             9 => self.floor.lock().crash_something(node, self.world.rng.percent(30)),
             10 => {
                 self.floor.lock().allow(node, self.world.rng.percent(50));
@@ -257,6 +261,7 @@ impl<'a> Run<'a> {
         self.world.heal();
         for node in 0..self.world.len() {
             self.floor.lock().allow(node, true);
+            self.floor.lock().install(node, true);
             self.world.clock(node).set_speed(0);
             if !self.world.is_up(node) {
                 self.start(node, false).await?;
@@ -277,10 +282,12 @@ impl<'a> Run<'a> {
         self.heal().await?;
         // These fail while a service that they need is stopped, or pauses after its failures.
         let file = FILES[self.world.rng.below(3) as usize];
-        let _ = self.order(0, apply(file)).await;
-        for status in self.services[0].clone().ok_or("n1 is down")?.overview().await.services {
-            if status.state == ServiceState::Stopped {
-                let _ = self.order(0, Order::Start(status.name.parse()?)).await;
+        for _ in 0..2 {
+            let _ = self.order(0, apply(file)).await;
+            for status in self.services[0].clone().ok_or("n1 is down")?.overview().await.services {
+                if status.state == ServiceState::Stopped {
+                    let _ = self.order(0, Order::Start(status.name.parse()?)).await;
+                }
             }
         }
         self.until_all_run(RETURN_MAX, None).await

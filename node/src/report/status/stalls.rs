@@ -23,6 +23,8 @@ use std::time::Duration;
 pub const STALL: Duration = Duration::from_secs(10);
 /// Only a wait that is this old counts as slow work. In a cluster that keeps up, calls end sooner.
 const LONG: Duration = Duration::from_secs(2);
+/// A wait without a step for this long can make the check of a service fail.
+const HELD_UP: Duration = Duration::from_secs(1);
 /// How long slow work still counts after its end. The next wait in a chain must become `LONG`, and other nodes must hear of it.
 const LINGER: Duration = Duration::from_secs(6);
 /// Slow work that begins this much later than a wait is not its cause. So endless congestion hides no hang.
@@ -196,6 +198,18 @@ impl Watch {
     /// The age of this node's oldest long wait that advances.
     pub fn slow_for(&self, now: Instant) -> Option<Duration> {
         self.slow.iter().map(|(_, began)| now.since(*began)).max()
+    }
+
+    /// Whether work that programs wait for has made no step for a moment, because of a disk or another node.
+    pub fn is_held_up(&self, now: Instant) -> bool {
+        self.records.iter().any(|(waiter, record)| {
+            let is_outside = match waiter {
+                Waiter::DiskWrites(_) | Waiter::MirrorWrites(_) => true,
+                Waiter::Call(..) => record.wait.on != Awaited::Cause(Cause::Unnamed),
+                _ => false,
+            };
+            is_outside && now.since(record.stepped) >= HELD_UP
+        })
     }
 
     /// The tokens that calls have waited for so long that the node should ask who holds them.

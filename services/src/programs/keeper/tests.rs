@@ -9,7 +9,9 @@ struct Bench {
     keeper: Keeper,
     now: Instant,
     members: Vec<Member>,
-    stays_from: Option<usize>,
+    /// The orders without their members.
+    rules: Orders,
+    is_stalled: bool,
     is_calm: bool,
     is_healthy: bool,
     obeys: bool,
@@ -31,10 +33,21 @@ impl Bench {
             mount: None,
             born: Default::default(),
             phase: Default::default(),
+            term_lead: 0,
         };
         let members = names.iter().map(member).collect();
         let (keeper, now) = (Keeper::new(Instant(0)), Instant(0));
-        Bench { keeper, now, members, stays_from: None, is_calm: true, is_healthy: true, obeys: true, done: Vec::new() }
+        Bench {
+            keeper,
+            now,
+            members,
+            rules: Orders::default(),
+            is_stalled: false,
+            is_calm: true,
+            is_healthy: true,
+            obeys: true,
+            done: Vec::new(),
+        }
     }
 
     fn step(&mut self, input: Input) {
@@ -58,10 +71,11 @@ impl Bench {
     fn pass(&mut self, seconds: u32) -> String {
         for _ in 0..seconds * 10 {
             self.now = self.now + STEP;
-            let permit = Permit { until: self.now + 30 * STEP, is_calm: self.is_calm, ..Permit::default() };
+            let permit =
+                Permit { until: self.now + 30 * STEP, is_calm: self.is_calm, is_stalled: self.is_stalled, ..Permit::default() };
             self.step(Input::Directive(Directive {
                 permit,
-                orders: Some(Orders { members: self.members.clone(), stays_from: self.stays_from, ..Orders::default() }),
+                orders: Some(Orders { members: self.members.clone(), ..self.rules.clone() }),
             }));
         }
         std::mem::take(&mut self.done).join(" ")
@@ -115,7 +129,7 @@ fn only_three_calm_misses_are_a_failure() {
 #[test]
 fn a_hopeless_follower_spares_its_leader() {
     let mut bench = Bench::new(&["a", "b"], None);
-    bench.stays_from = Some(1);
+    bench.rules.stays_from = Some(1);
     bench.pass(5);
     for _ in 0..20 {
         bench.exit("b");
@@ -160,7 +174,7 @@ fn a_bare_address_moves_at_once() {
 fn a_check_across_a_recovery_is_void() {
     let mut bench = Bench::new(&["a"], Some("true"));
     bench.pass(1);
-    bench.keeper.runs[0].check = Check::Running { counts: true };
+    bench.keeper.runs[0].check = Check::Running { counts: true, since: Calm::ZERO };
     for is_calm in [false, true] {
         bench.is_calm = is_calm;
         bench.pass(1);
@@ -188,4 +202,42 @@ fn a_deaf_program_is_killed_then_stuck() {
     (bench.obeys, bench.members) = (false, Vec::new());
     assert_eq!((bench.pass(30), bench.pass(11)), ("-a".into(), "!a".into()));
     assert_eq!(bench.keeper.report().progress.members[&name("a")].state, ServiceState::Stuck);
+}
+
+#[test]
+fn a_failing_follower_restarts_only_itself() {
+    let mut bench = Bench::new(&["a", "b"], None);
+    bench.rules.spares_from = Some(1);
+    bench.pass(5);
+    for _ in 0..9 {
+        bench.exit("b");
+        assert_eq!(bench.pass(55), "!b +b");
+    }
+    bench.exit("b");
+    bench.exit("a");
+    assert_eq!(bench.pass(3), "!b !a +a +b", "the leader has failed only once, and waits for no pause");
+    bench.step(Input::Unreachable(name("b"), Reason::None));
+    assert_eq!((bench.pass(1), bench.keeper.is_finished()), ("-b -a".into(), true), "the node is at fault");
+}
+
+#[test]
+fn a_stall_counts_against_no_service() {
+    let mut bench = Bench::new(&["a"], Some("true"));
+    bench.members[0].spec.dir = Some("/mnt".into());
+    (bench.is_stalled, bench.is_healthy) = (true, false);
+    assert_eq!(bench.pass(100), "Thaw +a");
+    bench.is_healthy = true;
+    bench.pass(1);
+    bench.is_healthy = false;
+    assert_eq!(bench.pass(100), "");
+    bench.members[0].spec.dir = None;
+    assert_eq!(bench.pass(8), "-a +a", "this check has waited for no file");
+}
+
+#[test]
+fn each_late_start_doubles_the_time() {
+    let mut bench = Bench::new(&["a"], Some("true"));
+    (bench.is_healthy, bench.rules.late) = (false, [(name("a"), 3)].into());
+    assert_eq!([bench.pass(479), bench.pass(2), bench.pass(958)], ["Thaw +a", "-a +a", ""]);
+    assert_eq!((bench.pass(2), bench.keeper.report().progress.failures.late[&name("a")]), ("-a".into(), 2));
 }

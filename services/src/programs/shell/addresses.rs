@@ -115,10 +115,8 @@ fn choose<'a>(cards: &'a [Card], address: &Address, own: IpAddr, route: impl FnO
     let fixed =
         || cards.iter().flat_map(|card| card.addr_info.iter().map(move |has| (card, has))).filter(|(_, has)| !has.is_floating());
     if let Some((card, _)) = fixed().find(|(_, has)| has.local == address.ip) {
-        return Err(io::Error::other(format!(
-            "{} has it already; remove it from the machine's own settings",
-            card.interface.ifname
-        )));
+        let why = format!("{} has it already; remove it from the machine's own settings", card.interface.ifname);
+        return Err(io::Error::new(io::ErrorKind::AddrInUse, why));
     }
     if fixed().any(|(_, has)| has.broadcasts_to(address.ip)) {
         return Err(io::Error::other("it is the broadcast address of its network"));

@@ -2,6 +2,7 @@
 //!
 //! - `process` is the keeper's main loop, and `program` runs one service in it.
 //! - `cgroup`, `unit` and `addresses` are its means, and `launch` is the last step before a program.
+//! - `rehearse` tries the steps of a start in the daemon, without their effects.
 //! - `traces` finds and removes what a keeper has left, also without a daemon.
 
 mod addresses;
@@ -11,5 +12,6 @@ pub(crate) mod launch;
 pub(crate) mod log;
 pub(crate) mod process;
 pub(crate) mod program;
+pub(crate) mod rehearse;
 pub(crate) mod traces;
 pub(crate) mod unit;

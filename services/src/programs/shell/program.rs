@@ -73,7 +73,7 @@ struct Program {
 
 /// Runs a service until the core ends it.
 pub(super) async fn run(shared: Arc<Shared>, member: Member, term: Term, mut tasks: mpsc::UnboundedReceiver<Task>) {
-    let (name, site) = (member.name.clone(), &shared.setup.site);
+    let (name, site, term) = (member.name.clone(), &shared.setup.site, Term(term.0.saturating_add(member.term_lead)));
     let own =
         [("PULSAR_SERVICE", name.whole().to_string()), ("PULSAR_NODE", site.node.clone()), ("PULSAR_TERM", term.0.to_string())];
     // The members of a troupe must not be able to tell themselves apart.

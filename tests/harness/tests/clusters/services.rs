@@ -355,3 +355,27 @@ fn apply_changes_only_what_differs() {
     assert_eq!((apply(&sections[2..], "--prune").0, diary().len()), (0, "+a +b -b -c ".len()));
     assert_eq!(on(&cluster, 1, "ha status").lines().count(), 2);
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn moves_need_a_node_that_could_start() {
+    let cluster = with_network();
+    let card = "ip link add public up type veth peer name far; ip link set far up";
+    inside(&cluster, 1, card);
+    inside(&cluster, 2, "ip address add 10.77.0.80/32 dev lo");
+    refused(&cluster, 1, &words("ha add web --ip 10.77.0.80"), "n2 has the address 10.77.0.80 already");
+    let said = add(&cluster, "job --on n1,n2,n3 --ip 10.99.0.1%public", "sh", "test $PULSAR_NODE != n3 && exec sleep 999");
+    assert!(said.contains("warning: n3 could not take over job"), "{said}");
+    assert_eq!(codes(&cluster, 2), ["no_standby_node"]);
+    refused(&cluster, 2, &words("node standby n1"), "no such interface");
+    let file = cluster.dir().join("state/typo.toml");
+    fs::write(&file, "[service.job]\ncommand = ['slep']").unwrap();
+    refused(&cluster, 2, &["apply", file.to_str().unwrap()], "n1 has no program \"slep\"");
+    assert_eq!(service(&cluster, 2, "job")["starts"], 1);
+
+    inside(&cluster, 3, card);
+    refused(&cluster, 2, &words("node standby n1"), "n1 takes services again, and job runs on n1");
+    inside(&cluster, 2, card);
+    on(&cluster, 2, "ha move job n2");
+    refused(&cluster, 2, &words("ha move job n3"), "n3 has not taken it, so job runs on n2");
+}

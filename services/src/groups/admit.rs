@@ -1,0 +1,74 @@
+//! Refuses a change that would give two machines one address, or would take a healthy service down for good.
+
+use super::catalog::{Catalog, Service};
+use super::lack::{Effect, Lack};
+use super::world::World;
+use crate::agent::Question;
+use crate::kind::SeatKind;
+use crate::{Findings, Name, Services};
+use cluster::NodeId;
+use node::failure::{Failure, Outcome};
+use node::report::status::node_name;
+use std::collections::BTreeMap;
+
+impl World {
+    /// The same state with another catalog.
+    pub(crate) fn with(&self, catalog: &Catalog) -> World {
+        World { catalog: catalog.clone(), ..self.clone() }
+    }
+
+    /// Fails if no node could start a service that runs now. `is_excused` accepts the lacks that will pass by themselves.
+    pub(crate) fn require_start(&self, service: &Service, is_excused: impl Fn(&Lack) -> bool) -> Outcome<()> {
+        let mut reasons = Vec::new();
+        for (&node, info) in &self.config.nodes {
+            let (means, is_owner) = (self.means(node), self.holder(&service.seat) == Some(node));
+            let counts = |lack: &Lack| !(is_excused(lack) || is_owner && lack.effect(means) == Effect::NoSeat);
+            let Some(lack) = self.lacks(node, means, service).find(counts) else { return Ok(()) };
+            reasons.push(format!("{} {lack}", info.name));
+        }
+        let (name, reasons) = (&service.name, reasons.join(", "));
+        Err(Failure::new(format!(
+            "service {name} keeps running, because it could not start again: {reasons}; correct that, or run 'pulsar ha stop {name}' first"
+        )))
+    }
+
+    fn require_free(&self, node: NodeId, found: &BTreeMap<Name, Findings>) -> Outcome<()> {
+        let is_new = |ip| self.catalog.services.iter().flat_map(|service| &service.spec.ip).all(|known| known.ip != ip);
+        let mut taken = found.iter().flat_map(|(name, found)| found.taken.iter().map(move |ip| (name, *ip)));
+        taken.find(|(_, ip)| is_new(*ip)).map_or(Ok(()), |(name, ip)| {
+            Err(Failure::new(format!(
+                "service {name}: node {} has the address {ip} already; remove it from that machine's own settings; nothing was changed",
+                node_name(&self.config, node)
+            )))
+        })
+    }
+}
+
+impl Services {
+    /// Lets all nodes rehearse the descriptions that `next` changes, and judges the change by their findings.
+    pub(super) async fn admit_change(&self, world: &World, next: &Catalog) -> Outcome<()> {
+        let is_draft = |new: &&Service| !new.is_resident() && world.catalog.get(&new.name).is_none_or(|old| old.spec != new.spec);
+        let (drafts, mut after) = (Vec::from_iter(next.services.iter().filter(is_draft).cloned()), world.with(next));
+        if drafts.is_empty() {
+            return Ok(());
+        }
+        let question = Question::Rehearse(drafts);
+        for node in world.config.up() {
+            let found: BTreeMap<Name, Findings> = self.ask(node, &question).await.unwrap_or_default();
+            world.require_free(node, &found)?;
+            if let Some(offer) = after.offers.get_mut(&node) {
+                offer.means.findings.extend(found);
+            }
+        }
+        let is_excused = |lack: &Lack| match lack {
+            Lack::After(other) => next.get(other).is_some_and(|other| after.stopped_before(other).is_none()),
+            _ => false,
+        };
+        for new in next.services.iter().filter(|new| new.kind() == SeatKind::Program && world.is_ready(&new.name)) {
+            if world.catalog.get(&new.name).is_some_and(|old| world.interrupts(old, next)) {
+                after.require_start(new, is_excused)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,83 @@
+//! Keeps the term of a service from falling when it changes its seat.
+//!
+//! Each seat counts its own terms. A service adds its *lead* to that count, so outside systems can refuse its old owners.
+
+use super::catalog::Catalog;
+use super::handover::Mark;
+use super::world::Record;
+use crate::store::Store;
+use crate::{Name, Services};
+use node::failure::Outcome;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The number of removed services whose terms the catalog remembers.
+const PAST_MAX: usize = 1024;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Terms {
+    leads: BTreeMap<Name, u32>,
+    /// The last term of each service that has left its seat, the newest entry last.
+    past: Vec<(Name, u32)>,
+}
+
+impl Terms {
+    pub(crate) fn lead(&self, name: &Name) -> u32 {
+        self.leads.get(name).copied().unwrap_or(0)
+    }
+
+    fn leave(&mut self, name: &Name, seat: &Record) {
+        let last = seat.term.0.saturating_add(self.leads.remove(name).unwrap_or(0));
+        self.past.push((name.clone(), last));
+    }
+
+    fn join(&mut self, name: &Name, seat: &Record) {
+        let last = self.past.extract_if(.., |(other, _)| other == name).map(|(_, last)| last).max();
+        let first = if seat.mark == Mark::Released { seat.term.next() } else { seat.term };
+        let lead = last.map_or(0, |last| last.saturating_add(1).saturating_sub(first.0));
+        self.leads.extend((lead > 0).then(|| (name.clone(), lead)));
+    }
+}
+
+impl Services {
+    /// Sets the leads in `next`. The services that leave their seats must have ended.
+    pub(super) async fn carry_terms(&self, before: &Catalog, next: &mut Catalog) -> Outcome<()> {
+        let (store, mut terms) = (Store::open(&self.node).await?, next.terms.clone());
+        let leave: fn(&mut Terms, &Name, &Record) = Terms::leave;
+        for (own, other, step) in [(before, &*next, leave), (&*next, before, Terms::join)] {
+            for service in own.services.iter().filter(|service| service.spec.kind() == crate::spec::Kind::Service) {
+                if other.get(&service.name).is_none_or(|same| same.seat != service.seat) {
+                    step(&mut terms, &service.name, &store.get(&Record::key(&service.seat)).await?.unwrap_or_default());
+                }
+            }
+        }
+        terms.past.drain(..terms.past.len().saturating_sub(PAST_MAX));
+        next.terms = terms;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::groups::catalog::Term;
+
+    #[test]
+    fn terms_rise_across_seats() {
+        let (mut terms, name) = (Terms::default(), "b".parse().unwrap());
+        let seat = |term, mark| {
+            let mut record = Record::default();
+            (record.term, record.mark) = (Term(term), mark);
+            record
+        };
+        let mut lead_after = |old, new| {
+            terms.leave(&name, &seat(old, Mark::Held));
+            terms.join(&name, &new);
+            terms.lead(&name)
+        };
+        assert_eq!(1 + lead_after(4, seat(0, Mark::Released)), 5);
+        assert_eq!(2 + lead_after(3, seat(2, Mark::Held)), 8, "it joins a term that has begun");
+        assert_eq!(lead_after(2, seat(8, Mark::Released)), 0);
+    }
+}
