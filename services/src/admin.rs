@@ -42,6 +42,26 @@ pub enum Order {
         #[serde(default)]
         deletes: Vec<Name>,
     },
+    /// Change some keys of a service's description.
+    Set {
+        /// The service.
+        name: Name,
+        /// Each key with its new value.
+        pairs: Vec<(String, String)>,
+        /// Only print the plan.
+        dry_run: bool,
+    },
+    /// Let a service read its settings again.
+    Reload(Name),
+    /// Leave the programs of a service's group to the administrator.
+    Maintain {
+        /// The service.
+        name: Name,
+        /// Take them back.
+        cancel: bool,
+    },
+    /// The same order. An older daemon refuses this variant, but would ignore the options of [`crate::spec::Care`].
+    WithCare(Box<Order>),
     /// Print all services as such a file.
     Print,
     /// Move a service's group to this node, or to any other.
@@ -95,6 +115,19 @@ pub enum Order {
     TryConsent(Vec<String>),
 }
 
+impl Order {
+    /// Protects the order's options from a daemon that does not know them.
+    #[must_use]
+    pub fn for_any_daemon(self) -> Order {
+        let has_care = match &self {
+            Order::Add(_, spec) => spec.care.first_key().is_some(),
+            Order::Apply { entries, .. } => entries.iter().any(|entry| entry.spec.care.first_key().is_some()),
+            _ => false,
+        };
+        if has_care { Order::WithCare(self.into()) } else { self }
+    }
+}
+
 pub(crate) fn find<'a>(catalog: &'a Catalog, name: &Name) -> Outcome<&'a Service> {
     catalog.get(name).map_or_else(|| find_as(catalog, name, Kind::Service), Ok)
 }
@@ -127,6 +160,8 @@ impl Services {
         | Order::Start(name)
         | Order::StartAnew(name)
         | Order::Restart(name)
+        | Order::Reload(name)
+        | Order::Maintain { name, .. }
         | Order::Logs { name, .. } = &order
         {
             find_as(&self.look().await?.catalog, name, if name.index() > 0 { Kind::Troupe } else { Kind::Service })?;
@@ -138,6 +173,10 @@ impl Services {
             }
             Order::Print => self.look().await?.catalog.print(),
             Order::TryConsent(users) => self.ends_with_consent(users).join("\n"),
+            Order::WithCare(order) => return self.carry_out_boxed(*order, answers).await,
+            Order::Set { name, pairs, dry_run } => Box::pin(self.set(name, &pairs, dry_run, answers)).await?,
+            Order::Reload(name) => Box::pin(self.reload(name, answers)).await?,
+            Order::Maintain { name, cancel } => Box::pin(self.maintain(name, cancel, answers)).await?,
             Order::Move(name, to) => self.move_to(name, to, answers).await?,
             Order::Stop(name) => self.stop(name, answers).await?,
             Order::Start(name) => self.start(name, Start::IfDown, answers).await?,
@@ -163,6 +202,10 @@ impl Services {
             Order::Standby { node, cancel } => self.standby(&node, cancel, answers).await?,
         };
         Ok(Answer::done(text))
+    }
+
+    fn carry_out_boxed<'a>(self: &'a Arc<Self>, order: Order, answers: &'a Answers) -> cluster::BoxFuture<'a, Outcome<Answer>> {
+        Box::pin(self.carry_out(order, answers))
     }
 
     /// Refuses to delete or rename a file system of this layer while services need it.

@@ -15,7 +15,11 @@ use toml::de::{DeTable, DeValue};
 pub const BYTES_MAX: usize = 256 << 10;
 /// Each kind with the first word of its sections, and its keys.
 const SECTIONS: [(Kind, &str, &str); 3] = [
-    (Kind::Service, "service", "command, unit, ip, dir, check, with, after, on, user, env, start_time, stop_time, keep, hold"),
+    (
+        Kind::Service,
+        "service",
+        "command, unit, ip, dir, check, with, after, on, user, env, start_time, stop_time, check_every, check_timeout, check_misses, before_start, stop, reload, apart, keep, hold",
+    ),
     (Kind::Store, "kv", "listen, partitions, max_memory, password_file, password_hash, on"),
     (
         Kind::Troupe,
@@ -176,7 +180,14 @@ fn set(Entry { name, spec, .. }: &mut Entry, key: &str, value: &DeValue<'_>, rea
         ("command", _) => spec.command = texts(key, value)?,
         ("unit", _) => spec.unit = Some(one()?),
         ("ip", _) => spec.ip = words(key, value)?,
-        ("dir", _) => spec.dir = Some(one()?),
+        ("dir", _) => spec.set_dirs(texts(key, value)?),
+        ("check_every", _) => spec.care.check_every = Some(spec::time(&one()?)?),
+        ("check_timeout", _) => spec.care.check_timeout = Some(spec::time(&one()?)?),
+        ("check_misses", _) => spec.care.check_misses = Some(number(key, value)?),
+        ("before_start", _) => spec.care.before_start = Some(one()?),
+        ("stop", _) => spec.care.stop = Some(one()?),
+        ("reload", _) => spec.care.reload = Some(one()?),
+        ("apart", _) => spec.care.apart = words(key, value)?,
         ("check", _) => spec.check = Some(one()?),
         ("with", _) => spec.with = Some(one()?.parse()?),
         ("after", _) => spec.after = words(key, value)?,
@@ -265,8 +276,15 @@ pub(crate) fn write(name: &Name, spec: &Spec) -> String {
         ("command", list(&spec.command)),
         ("unit", one(spec.unit.as_deref())),
         ("ip", list(&spec.ip)),
-        ("dir", one(spec.dir.as_deref())),
+        ("dir", if spec.care.more_dirs.is_empty() { one(spec.dir.as_deref()) } else { list(&Vec::from_iter(spec.dirs())) }),
         ("check", one(spec.check.as_deref())),
+        ("check_every", time(spec.care.check_every)),
+        ("check_timeout", time(spec.care.check_timeout)),
+        ("check_misses", spec.care.check_misses.map(|count| count.to_string())),
+        ("before_start", one(spec.care.before_start.as_deref())),
+        ("stop", one(spec.care.stop.as_deref())),
+        ("reload", one(spec.care.reload.as_deref())),
+        ("apart", list(&spec.care.apart)),
         ("with", one(spec.with.as_ref().map(Name::as_str))),
         ("after", list(&spec.after)),
         ("on", list(&spec.on)),
@@ -296,6 +314,44 @@ pub(crate) fn write(name: &Name, spec: &Spec) -> String {
         let _ = write!(section, "\n# Only a later version can print the option {}.", quote(key));
     }
     section
+}
+
+/// Applies the pairs of `pulsar ha set` to a description. A key that stands several times gets a list, and an empty value unsets it.
+pub(crate) fn amend(name: &Name, spec: &Spec, pairs: &[(String, String)]) -> Result<Entry, String> {
+    let (mut spec, mut values) = (spec.clone(), BTreeMap::<String, Vec<String>>::new());
+    let keys = SECTIONS.iter().find(|(kind, ..)| *kind == spec.kind()).map_or("", |(.., keys)| keys);
+    for (key, value) in pairs {
+        let key = key.trim().trim_start_matches('-').to_lowercase().replace('-', "_");
+        match (&*key, value.split_once('=')) {
+            _ if keys.split(", ").all(|known| known != key) => {
+                return Err(format!("the key {key:?} is unknown; the keys are {keys}"));
+            }
+            ("env", Some((variable, text))) => _ = spec.env.insert(variable.into(), text.into()),
+            ("env", None) if value.is_empty() => spec.env.clear(),
+            ("env", None) => {
+                _ = spec.env.remove(value).ok_or_else(|| format!("it has no variable {value:?}; set one with env=KEY=VALUE"))?
+            }
+            _ => {
+                let is_flag = ["hold", "unfenced"].contains(&&*key) && ["true", "false"].contains(&&**value);
+                values
+                    .entry(key)
+                    .or_default()
+                    .extend((!value.is_empty()).then(|| if is_flag { value.clone() } else { quote(value) }));
+            }
+        }
+    }
+    // The file's reader then judges the result, so both ways have the same keys and rules.
+    let old = write(name, &spec.complete().map_err(|mistake| mistake.text)?);
+    let kept =
+        old.lines().filter(|line| line.split_once(" = ").is_none_or(|(key, _)| !values.contains_key(key))).map(str::to_owned);
+    let new = values.iter().filter_map(|(key, values)| match &values[..] {
+        [] => None,
+        [one] => Some(format!("{key} = {one}")),
+        all => Some(format!("{key} = [{}]", all.join(", "))),
+    });
+    let entries = read(Vec::from_iter(kept.chain(new)).join("\n").as_bytes());
+    let title = format!("service {name}: ");
+    entries.map_err(|(_, why)| why.trim_start_matches(&title).to_owned())?.pop().ok_or_else(|| "it has no description".into())
 }
 
 #[cfg(test)]
@@ -338,6 +394,28 @@ mod tests {
         for (bytes, line, words) in wrong {
             let found = read(bytes).unwrap_err();
             assert!(found.0 == line && found.1.contains(words), "{found:?} lacks {line} and {words}");
+        }
+    }
+
+    #[test]
+    fn set_changes_only_its_keys() {
+        let text = b"[service.a]\ncommand = ['x', 'y']\nip = '::2'\ncheck = 'c'\ndir = '/m'\nenv = { A = '1', B = '2' }";
+        let Entry { name, spec, .. } = read(text).unwrap().remove(0);
+        let set = |line: &str| amend(&name, &spec, &Vec::from_iter(line.split(' ').map(|pair| spec::variable(pair).unwrap())));
+        let new = set("check-every=5s ip=::2,::3 env=A env=C=\"\n dir=/m dir=/log stop=s check_misses=7").unwrap().spec;
+        let changed = Vec::from_iter(spec.differences(&new).into_iter().map(|(key, _)| key));
+        assert_eq!(changed, ["ip", "dir", "env", "check_every", "check_misses", "stop"]);
+        assert_eq!(Vec::from_iter(new.env.values()), ["2", "\"\n"]);
+        assert_eq!(serde_json::from_value::<Spec>(serde_json::to_value(&new).unwrap()).unwrap(), new);
+        assert_eq!(set("check=").unwrap().spec, Spec { check: None, ..spec.clone() });
+        let wrong = [
+            ("chek=x", "the keys are"),
+            ("check= check_every=1s", "needs a check"),
+            ("check_misses=0", "at least 1"),
+            ("env=X", "no variable"),
+        ];
+        for (line, words) in wrong {
+            assert!(set(line).unwrap_err().contains(words), "{line}");
         }
     }
 }

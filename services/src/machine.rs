@@ -111,6 +111,8 @@ pub struct Rehearsal {
     pub spec: Spec,
     /// The mount of its directory.
     pub mount: Option<Mount>,
+    /// Those of its further directories.
+    pub more_mounts: Vec<Mount>,
     /// Whether the node could take the service. Otherwise the machine runs nothing, and only looks for the addresses.
     pub is_fit: bool,
 }

@@ -78,6 +78,15 @@ pub struct Member {
     /// By how much its own term exceeds that of the seat.
     #[serde(default)]
     pub term_lead: u32,
+    /// The mounts of its further directories.
+    #[serde(default)]
+    pub more_mounts: Vec<Mount>,
+    /// Whether the administrator works on it. It then gets its addresses, but no check and no start of its program.
+    #[serde(default)]
+    pub is_maintained: bool,
+    /// The last change that has asked for a reload.
+    #[serde(default)]
+    pub reload: Edition,
 }
 
 /// Everything that a keeper should run.
@@ -174,6 +183,10 @@ pub struct Progress {
     pub has_served: bool,
     /// The [`crate::Findings::users`] of the services that run. The daemon adds them.
     pub users: BTreeMap<Name, BTreeMap<String, u32>>,
+    /// The last [`Member::reload`] of each service that has ended, with the end of a sentence about its failure.
+    pub reloads: BTreeMap<Name, (Edition, Result<(), String>)>,
+    /// Whether the keeper knows [`crate::spec::Care`], maintenance and reloads. An older one would ignore them.
+    pub takes_care: bool,
     /// The figures of a partition, once it serves calls.
     pub usage: Option<Usage>,
     /// The same for a troupe's leader.

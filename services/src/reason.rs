@@ -55,6 +55,7 @@ reasons! {
         AboutToStart = "is about to start",
         NotReady = "is not ready yet",
         FailsCheck = "is not ready, because its check fails",
+        Maintained = "is in maintenance",
         Stopping = "is stopping",
         Stopped = "is stopped",
         Leaving = "leaves its node",

@@ -42,26 +42,26 @@ impl Overview {
 
 impl World {
     pub(crate) fn overview(&self) -> Overview {
-        let services = self.catalog.wholes().map(|service| self.summary(service)).collect();
-        // The parts of a store mostly share their problem.
-        let worst = |whole: &Service| {
-            let own = self.catalog.parts(&whole.name).filter_map(|part| self.problem(part));
-            own.min_by_key(|problem| std::cmp::Reverse(problem.level))
-        };
-        let problems = self.catalog.wholes().flat_map(|whole| [worst(whole), self.deafness(whole)]).flatten();
-        let problems = problems.chain(self.catalog.services.iter().flat_map(|service| self.intrusions(service)));
+        let services = Vec::from_iter(self.catalog.wholes().map(|service| self.summary(service)));
+        let problems = services.iter().flat_map(|service| service.problems.clone());
         let standby = self.catalog.standby.iter().map(|node| node_name(&self.config, *node)).collect();
         Overview { problems: problems.collect(), services, standby }
     }
 
-    /// The problems that nodes other than its owner cause a service.
-    fn intrusions(&self, service: &Service) -> impl Iterator<Item = Problem> {
-        [self.stray(service), self.taken_address(service), self.late_hook(service)].into_iter().flatten()
+    /// The problems of a service with all its parts.
+    fn problems_of(&self, whole: &Service) -> Vec<Problem> {
+        // The parts of a store mostly share their problem.
+        let own = self.catalog.parts(&whole.name).filter_map(|part| self.problem(part));
+        let worst = own.min_by_key(|problem| std::cmp::Reverse(problem.level));
+        [worst, self.deafness(whole), self.stray(whole), self.taken_address(whole), self.late_hook(whole)]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// The status of a service with all its parts.
     pub(crate) fn summary(&self, whole: &Service) -> ServiceStatus {
-        let mut summary = self.status_of(whole);
+        let mut summary = ServiceStatus { problems: self.problems_of(whole), ..self.status_of(whole) };
         match whole.kind() {
             SeatKind::Program | SeatKind::Kept | SeatKind::Member => {}
             SeatKind::Partition => self.add_partitions(whole, &mut summary),

@@ -1,9 +1,11 @@
 //! One service as the administrator describes it, and the checks that need nothing else.
 
+mod care;
 mod listeners;
 
 pub use crate::kv::spec::StoreSpec;
 pub use crate::troupes::spec::TroupeSpec;
+pub use care::Care;
 pub use listeners::{listen, password};
 pub use node::report::status::ServiceKind as Kind;
 
@@ -22,14 +24,8 @@ pub const ROOT: &str = "root";
 pub const NOBODY: &str = "nobody";
 /// The default of `start_time`.
 const START_TIME: Duration = Duration::from_secs(60);
-/// The same for a service that has only addresses. Its server runs already, so one check decides.
-const CHECK_TIME: Duration = Duration::from_secs(6);
-/// The default pause between two checks of a service that is ready.
-const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// The same for a service that has only addresses. Its move restarts nothing, so it may come sooner.
-const ADDRESS_CHECK_EVERY: Duration = Duration::from_secs(1);
-/// The default time limit of a check.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// A service that has only addresses gets the time for one check, and this much more. Its server runs already.
+const CHECK_SLACK: Duration = Duration::from_secs(1);
 /// The default of `stop_time`.
 const STOP_TIME: Duration = Duration::from_secs(30);
 /// The same for a service that takes a last checkpoint.
@@ -123,6 +119,9 @@ pub struct Spec {
     pub keep: Option<Duration>,
     /// Whether each packet from its addresses waits for a checkpoint.
     pub hold: bool,
+    /// The options that nodes and keepers of the first version do not know.
+    #[serde(flatten)]
+    pub care: Care,
     /// Makes it a store, which has no program.
     pub store: Option<StoreSpec>,
     /// Makes it a troupe.
@@ -223,17 +222,8 @@ impl Spec {
 
     /// How long the service may take to become ready.
     pub fn start_time(&self) -> Duration {
-        self.start_time.unwrap_or(if self.has_program() || self.ip.is_empty() { START_TIME } else { CHECK_TIME })
-    }
-
-    /// The pause between two checks.
-    pub fn check_every(&self) -> Duration {
-        if self.has_program() || self.ip.is_empty() { CHECK_EVERY } else { ADDRESS_CHECK_EVERY }
-    }
-
-    /// How long a check may take.
-    pub fn check_timeout(&self) -> Duration {
-        CHECK_TIMEOUT
+        let only_checks = !self.has_program() && !self.ip.is_empty() && self.care.before_start.is_none();
+        self.start_time.unwrap_or(if only_checks { self.check_timeout() + CHECK_SLACK } else { START_TIME })
     }
 
     /// How long the service may take to end.
@@ -248,13 +238,20 @@ impl Spec {
             ("command", true, self.command == other.command),
             ("unit", true, self.unit == other.unit),
             ("ip", true, self.ip == other.ip),
-            ("dir", true, self.dir == other.dir),
+            ("dir", true, self.dirs().eq(other.dirs())),
             ("with", true, self.with == other.with),
             ("user", true, self.user() == other.user()),
             ("env", true, self.env == other.env),
             ("keep", true, self.keep == other.keep),
             ("hold", true, self.hold == other.hold),
             ("check", false, self.check == other.check),
+            ("check_every", false, self.care.check_every == other.care.check_every),
+            ("check_timeout", false, self.care.check_timeout == other.care.check_timeout),
+            ("check_misses", false, self.care.check_misses == other.care.check_misses),
+            ("before_start", false, self.care.before_start == other.care.before_start),
+            ("stop", false, self.care.stop == other.care.stop),
+            ("reload", false, self.care.reload == other.care.reload),
+            ("apart", false, self.care.apart == other.care.apart),
             ("after", false, self.after == other.after),
             ("on", false, self.on == other.on),
             ("start_time", false, self.start_time() == other.start_time()),
@@ -305,6 +302,7 @@ impl Spec {
             return Err(Mistake::new("hold", "--hold needs an address; give the service one with --ip"));
         }
         self.check_texts()?;
+        self.check_care()?;
         if self.ip.len() > ADDRESSES_MAX {
             return Err(Mistake::new("ip", format!("a service can have at most {ADDRESSES_MAX} addresses")));
         }
@@ -316,7 +314,7 @@ impl Spec {
         if let Some(unit) = self.unit.as_mut().filter(|unit| !unit.ends_with(".service")) {
             unit.push_str(".service");
         }
-        if let Some(dir) = &mut self.dir {
+        for dir in self.dir.iter_mut().chain(&mut self.care.more_dirs) {
             let steps: Vec<&str> = dir.split('/').filter(|step| !matches!(*step, "" | ".")).collect();
             if !dir.starts_with('/') || steps.contains(&"..") {
                 return Err(Mistake::new("dir", format!("write the directory {dir:?} as an absolute path, without '..'")));
@@ -354,7 +352,7 @@ impl Spec {
 
     fn check_texts(&self) -> Result<(), Mistake> {
         let texts = self.command.iter().map(|word| ("command", word));
-        let texts = texts.chain(self.check.iter().map(|line| ("check", line))).chain(self.dir.iter().map(|dir| ("dir", dir)));
+        let texts = texts.chain(self.check.iter().map(|line| ("check", line))).chain(self.dirs().map(|dir| ("dir", dir)));
         if let Some((key, _)) = texts.chain(self.env.values().map(|value| ("env", value))).find(|(_, text)| text.contains('\0')) {
             return Err(Mistake::new(key, "no program can take the character NUL"));
         }

@@ -1,12 +1,13 @@
-//! Refuses a change that would give two machines one address, or would take a healthy service down for good.
+//! Refuses a change that would give two machines one address, take a healthy service down for good, or pass an older version by.
 
 use super::catalog::{Catalog, Service};
-use super::lack::{Effect, Lack};
+use super::lack::Lack;
 use super::world::World;
 use crate::agent::Question;
 use crate::kind::SeatKind;
 use crate::{Findings, Name, Services};
 use cluster::NodeId;
+use cluster::config::Level;
 use node::failure::{Failure, Outcome};
 use node::report::status::node_name;
 use std::collections::BTreeMap;
@@ -22,7 +23,7 @@ impl World {
         let mut reasons = Vec::new();
         for (&node, info) in &self.config.nodes {
             let (means, is_owner) = (self.means(node), self.holder(&service.seat) == Some(node));
-            let counts = |lack: &Lack| !(is_excused(lack) || is_owner && lack.effect(means) == Effect::NoSeat);
+            let counts = |lack: &Lack| !(is_excused(lack) || is_owner && self.absence(node).as_ref() == Some(lack));
             let Some(lack) = self.lacks(node, means, service).find(counts) else { return Ok(()) };
             reasons.push(format!("{} {lack}", info.name));
         }
@@ -45,6 +46,37 @@ impl World {
 }
 
 impl Services {
+    /// Refuses an option that a daemon or a keeper of an older version would ignore.
+    pub(super) async fn admit_options(&self, world: &World, next: &Catalog) -> Outcome<()> {
+        for new in &next.services {
+            let old = world.catalog.get(&new.name);
+            let option = new
+                .spec
+                .care
+                .first_key()
+                .filter(|_| old.is_none_or(|old| old.spec.care != new.spec.care || old.seat != new.seat));
+            let is_maintained = next.maintained.contains(&new.seat) && !world.catalog.maintained.contains(&new.seat);
+            let is_reloaded = old.is_some_and(|old| old.reload != new.reload);
+            let what = match option {
+                Some("dir") => "a second directory".into(),
+                Some(key) => format!("the option {key}"),
+                None if is_maintained => "maintenance".into(),
+                None if is_reloaded => "a reload".into(),
+                None => continue,
+            };
+            let refuse = |why| Failure::new(format!("service {}: {what} {why}; nothing was changed", new.name));
+            self.node.require(Level::HOLDS).await.map_err(|error| refuse(format!("is new: {error}")))?;
+            let keeper = world.live(&new.seat).map(|record| &record.progress).filter(|progress| !progress.members.is_empty());
+            if option != Some("apart") && keeper.is_some_and(|progress| !progress.takes_care) {
+                let seat = &new.seat;
+                return Err(refuse(format!(
+                    "needs a new keeper, because its group has run since before the upgrade; run 'pulsar ha move {seat}', or stop and start it"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Lets all nodes rehearse the descriptions that `next` changes, and judges the change by their findings.
     pub(super) async fn admit_change(&self, world: &World, next: &Catalog) -> Outcome<()> {
         let is_draft = |new: &&Service| !new.is_resident() && world.catalog.get(&new.name).is_none_or(|old| old.spec != new.spec);

@@ -54,6 +54,12 @@ pub(crate) struct Service {
     pub seat: Name,
     pub spec: Spec,
     pub home: Option<Home>,
+    /// The same for its further directories.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub more_homes: Vec<Home>,
+    /// The last change that has asked for a reload.
+    #[serde(default)]
+    pub reload: Edition,
     /// The last change that needs a new start.
     pub edition: Edition,
     pub is_stopped: bool,
@@ -82,6 +88,8 @@ pub(crate) struct Catalog {
     pub retiring: BTreeSet<Name>,
     /// By seat.
     pub moves: BTreeMap<Name, Move>,
+    /// The seats in maintenance.
+    pub maintained: BTreeSet<Name>,
     pub terms: super::terms::Terms,
     pub standby: Vec<NodeId>,
     #[serde(flatten)]
@@ -150,6 +158,8 @@ impl Catalog {
                     name,
                     spec,
                     home,
+                    more_homes: Vec::new(),
+                    reload: Edition(0),
                     edition,
                     is_stopped: false,
                     added: edition,
@@ -189,7 +199,8 @@ impl Catalog {
         self.services = sorted;
         let seats: BTreeSet<Name> = self.seats().cloned().collect();
         self.moves.retain(|seat, _| seats.contains(seat));
-        Ok(())
+        self.maintained.retain(|seat| seats.contains(seat));
+        self.check_apart()
     }
 
     fn check_sharing(&self) -> Result<(), (Name, Mistake)> {
@@ -203,8 +214,8 @@ impl Catalog {
                     ));
                 }
             }
-            let Some((fs, own)) = service.place().filter(|_| service.spec.is_kept()) else { continue };
-            let is_inside = |other: &&Service| other.place().is_some_and(|(its, dir)| its == fs && dir.starts_with(own));
+            let Some((fs, own)) = service.places().next().filter(|_| service.spec.is_kept()) else { continue };
+            let is_inside = |other: &&Service| other.places().any(|(its, dir)| its == fs && dir.starts_with(own));
             let why = match self.services.iter().filter(|other| other.name != service.name).find(is_inside) {
                 _ if own.as_os_str().is_empty() => "that is a whole file system".into(),
                 Some(other) => format!("{} works in it too", other.title()),
@@ -282,10 +293,10 @@ impl Catalog {
 }
 
 impl Service {
-    /// The file system of its directory, and the path in that.
-    fn place(&self) -> Option<(FsId, &Path)> {
-        let home = self.home.as_ref()?;
-        Some((home.fs, Path::new(self.spec.dir.as_ref()?).strip_prefix(&home.mount).ok()?))
+    /// The file system of each of its directories, and the path in that.
+    fn places(&self) -> impl Iterator<Item = (FsId, &Path)> {
+        let homes = self.home.iter().chain(&self.more_homes).zip(self.spec.dirs());
+        homes.filter_map(|(home, dir)| Some((home.fs, Path::new(dir).strip_prefix(&home.mount).ok()?)))
     }
 
     /// The name of those files. No later service of its name has the same one.

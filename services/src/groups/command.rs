@@ -1,9 +1,9 @@
-//! The commands that all products have: `add`, `remove`, `pulsar apply` and `pulsar node standby`.
+//! The commands that all products have: `add`, `set`, `remove`, `pulsar apply` and `pulsar node standby`.
 
 use super::catalog::{Move, Service};
 use super::edit::{self, Change};
 use crate::admin::{Answers, find_as, note};
-use crate::language::Entry;
+use crate::language::{self, Entry};
 use crate::messages::ServiceState;
 use crate::spec::{Kind, Spec};
 use crate::{Name, Services};
@@ -75,6 +75,39 @@ impl Services {
             }
             entries.put_into(catalog)
         });
+        self.carry_through(change, names, dry_run, true, answers).await
+    }
+
+    /// Changes some keys of a description.
+    pub(crate) async fn set(
+        self: &Arc<Self>,
+        name: Name,
+        pairs: &[(String, String)],
+        dry_run: bool,
+        answers: &Answers,
+    ) -> Outcome<String> {
+        let old = find_as(&self.look().await?.catalog, &name, Kind::Service)?.spec.clone();
+        let entry = language::amend(&name, &old, pairs)
+            .map_err(|why| Failure::new(format!("service {name}: {why}; nothing was changed")))?;
+        let (entries, own) = (self.locate(None, vec![entry]).await?, name.clone());
+        let change: Change = Box::new(move |_, catalog| {
+            if find_as(catalog, &own, Kind::Service)?.spec != old {
+                return Err(Failure::new(format!("another command has changed service {own} meanwhile; try again")));
+            }
+            entries.put_into(catalog)
+        });
+        self.carry_through(change, vec![name], dry_run, false, answers).await
+    }
+
+    /// Prints the plan of a change to these services, makes the change, and waits for them. A file should name all services.
+    async fn carry_through(
+        self: &Arc<Self>,
+        change: Change,
+        names: Vec<Name>,
+        dry_run: bool,
+        is_file: bool,
+        answers: &Answers,
+    ) -> Outcome<String> {
         let world = self.look().await?;
         let next = edit::preview(&world, &change)?;
         Box::pin(self.admit_change(&world, &next)).await?;
@@ -82,7 +115,7 @@ impl Services {
         for line in &plan {
             note(answers, line).await;
         }
-        for service in next.wholes().filter(|service| !names.contains(&service.name)) {
+        for service in next.wholes().filter(|service| is_file && !names.contains(&service.name)) {
             note(answers, format!("keep {}, which the file omits; --prune removes it", service.name)).await;
         }
         if plan.is_empty() && world.catalog.retiring.is_empty() {

@@ -20,7 +20,7 @@ use core::net::SocketAddr;
 use node::admin::find_node;
 use node::failure::{Context, Failure, Outcome};
 use node::report::status::{MountInfo, node_name};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,6 +62,8 @@ fn bring_followers(world: &World, next: &mut Catalog) {
 pub(super) struct Located {
     file: Option<String>,
     pub entries: Vec<(Entry, Option<Home>)>,
+    /// The mounts of their further directories.
+    more_homes: BTreeMap<Name, Vec<Home>>,
 }
 
 fn refuse(file: Option<&str>, name: &Name, entry: Option<&Entry>, mistake: &Mistake) -> Failure {
@@ -73,7 +75,10 @@ fn refuse(file: Option<&str>, name: &Name, entry: Option<&Entry>, mistake: &Mist
 impl Located {
     pub(super) fn put_into(&self, catalog: &mut Catalog) -> Outcome<()> {
         let set = |(entry, home): &(Entry, Option<Home>)| {
-            catalog.set(&entry.name, &entry.spec, home.as_ref()).map_err(|mistake| (entry.name.clone(), mistake))
+            catalog.set(&entry.name, &entry.spec, home.as_ref()).map_err(|mistake| (entry.name.clone(), mistake))?;
+            let more = self.more_homes.get(&entry.name).cloned().unwrap_or_default();
+            catalog.get_mut(&entry.name).into_iter().for_each(|service| service.more_homes.clone_from(&more));
+            Ok(())
         };
         self.entries.iter().try_for_each(set).and_then(|()| catalog.arrange()).map_err(|(name, mistake)| {
             let entry = self.entries.iter().map(|(entry, _)| entry).find(|entry| entry.name == name);
@@ -86,16 +91,20 @@ impl Services {
     /// Checks descriptions against the cluster.
     pub(super) async fn locate(&self, file: Option<String>, entries: Vec<Entry>) -> Outcome<Located> {
         let (world, mounts, mut located) = (self.look().await?, self.node.mounts_everywhere().await, Vec::new());
+        let mut more_homes = BTreeMap::new();
         for mut entry in entries {
             match self.locate_one(&world, &mounts, &mut entry).await {
-                Ok(home) => located.push((entry, home)),
+                Ok(mut homes) => {
+                    more_homes.insert(entry.name.clone(), homes.split_off(homes.len().min(1)));
+                    located.push((entry, homes.pop()));
+                }
                 Err(mistake) => return Err(refuse(file.as_deref(), &entry.name, Some(&entry), &mistake)),
             }
         }
         if let Some((entry, mistake)) = self.find_stray_unit(&world, &located).await {
             return Err(refuse(file.as_deref(), &entry.name, Some(entry), &mistake));
         }
-        Ok(Located { file, entries: located })
+        Ok(Located { file, entries: located, more_homes })
     }
 
     /// Finds a new unit that an eligible node runs by itself, or would run after a boot. Two servers would then share its files.
@@ -120,7 +129,7 @@ impl Services {
         None
     }
 
-    async fn locate_one(&self, world: &World, mounts: &[MountInfo], entry: &mut Entry) -> Result<Option<Home>, Mistake> {
+    async fn locate_one(&self, world: &World, mounts: &[MountInfo], entry: &mut Entry) -> Result<Vec<Home>, Mistake> {
         entry.spec = entry.spec.clone().complete()?;
         let known = world.catalog.get(&entry.name);
         for selector in entry.spec.on.iter_mut().filter(|selector| !selector.contains('=')) {
@@ -146,16 +155,16 @@ impl Services {
                 ));
             }
         }
-        match (&entry.spec.dir, known) {
-            (None, _) => Ok(None),
-            (dir, Some(known))
-                if *dir == known.spec.dir
-                    && known.home.as_ref().is_some_and(|home| world.config.filesystems.contains_key(&home.fs)) =>
-            {
-                Ok(known.home.clone())
-            }
-            (Some(dir), _) => Box::pin(self.find_home(mounts, dir)).await.map(Some).map_err(|why| Mistake::new("dir", why)),
+        let mut homes = Vec::new();
+        for dir in entry.spec.dirs() {
+            let old = known
+                .and_then(|known| known.spec.dirs().zip(known.home.iter().chain(&known.more_homes)).find(|(own, _)| *own == dir));
+            homes.push(match old.filter(|(_, home)| world.config.filesystems.contains_key(&home.fs)) {
+                Some((_, home)) => home.clone(),
+                None => Box::pin(self.find_home(mounts, dir)).await.map_err(|why| Mistake::new("dir", why))?,
+            });
         }
+        Ok(homes)
     }
 
     /// Finds the mount of a directory. Of equal mount points, the first one counts.
@@ -181,6 +190,7 @@ impl Services {
         // This may take minutes, so other commands must not wait for it.
         let world = self.look().await?;
         if let Ok(next) = preview(&world, &change) {
+            Box::pin(self.admit_options(&world, &next)).await?;
             Box::pin(self.save_work(&world, &next, answers)).await?;
         }
         let (this, answers, (done, result)) = (self.clone(), answers.clone(), oneshot::channel());

@@ -3,7 +3,7 @@
 //! [`World::lacks`] lists all that speaks against it, and the [`Effect`] of each [`Lack`] says what follows. The choice of an owner, its
 //! orders, the guards and the waits of the commands, and the status all derive from that list.
 
-use super::catalog::Service;
+use super::catalog::{Home, Service};
 use super::world::{Offer, World};
 use crate::kind::SeatKind;
 use crate::messages::{Mount, ServiceState};
@@ -55,6 +55,8 @@ pub(crate) enum Lack {
     Check(String),
     /// The name and the id of a user on the last node that has run the service.
     UserId(String, u32),
+    /// A new owner would take the addresses, but start no program.
+    Maintenance,
 }
 
 /// What follows from a lack, the mildest first.
@@ -78,7 +80,7 @@ impl Lack {
     /// Its effect on a node with these means.
     pub(crate) fn effect(&self, means: &Means) -> Effect {
         match self {
-            Lack::Rehearsal(_) | Lack::Check(_) | Lack::UserId(..) => Effect::Doubt,
+            Lack::Rehearsal(_) | Lack::Check(_) | Lack::UserId(..) | Lack::Maintenance => Effect::Doubt,
             Lack::Stray(_) | Lack::After(_) => Effect::Waits,
             Lack::Removed | Lack::Down | Lack::Leaving | Lack::Standby | Lack::Stopping => Effect::NoSeat,
             Lack::SameNode(_) | Lack::SameLabel(_) => Effect::NoSeat,
@@ -121,6 +123,7 @@ impl fmt::Display for Lack {
             Lack::SameLabel(title) => write!(f, "has the same label as {title}"),
             Lack::Stray(node) => write!(f, "must wait until {node} stops the unit"),
             Lack::After(other) => write!(f, "must wait until {other} is ready"),
+            Lack::Maintenance => write!(f, "must not start it during its maintenance"),
             Lack::Check(why) => write!(f, "fails the check, which {why}"),
             Lack::UserId(user, id) => write!(f, "does not give user {user} the id {id}, which the service has used"),
         }
@@ -144,14 +147,23 @@ impl World {
 
     /// The mount of a service's directory on a node.
     pub(super) fn mount(&self, means: &Means, service: &Service) -> Result<Option<Mount>, Lack> {
-        let Some(home) = &service.home else { return Ok(None) };
+        service.home.as_ref().map(|home| self.mount_of(home, means, service)).transpose()
+    }
+
+    /// The other mounts that its further directories need.
+    pub(super) fn more_mounts(&self, means: &Means, service: &Service) -> Result<Vec<Mount>, Lack> {
+        let others = service.more_homes.iter().filter(|home| service.home.as_ref() != Some(home));
+        others.map(|home| self.mount_of(home, means, service)).collect()
+    }
+
+    fn mount_of(&self, home: &Home, means: &Means, service: &Service) -> Result<Mount, Lack> {
         let Some(fs) = self.config.filesystems.get(&home.fs) else { return Err(Lack::FileSystem) };
         let places = means.mounts.iter().filter(|(name, _)| *name == fs.name).map(|(_, dir)| dir);
         let all = places.clone().filter(|_| !means.awaits_mounts).cloned().collect();
         match places.max_by_key(|dir| **dir == home.mount) {
             None => Err(Lack::Mount(fs.name.clone())),
             Some(dir) if *dir != home.mount && service.spec.unit.is_some() => Err(Lack::SameMount(fs.name.clone())),
-            Some(dir) => Ok(Some(Mount { here: dir.clone(), expected: home.mount.clone(), all })),
+            Some(dir) => Ok(Mount { here: dir.clone(), expected: home.mount.clone(), all }),
         }
     }
 
@@ -168,7 +180,7 @@ impl World {
             Lack::Label(key.clone())
         } else if spec.unit.is_some() && !means.has_systemd {
             Lack::Systemd
-        } else if let Err(lack) = self.mount(means, service) {
+        } else if let Err(lack) = self.mount(means, service).and_then(|_| self.more_mounts(means, service)) {
             lack
         } else if let Some(key) = spec.unknown_key() {
             Lack::Version(key.into())
@@ -213,7 +225,7 @@ impl World {
     }
 
     fn rival(&self, node: NodeId, service: &Service) -> Option<Lack> {
-        let rival = self.rivals(node, service).next()?;
+        let rival = self.rivals(node, service).next().or_else(|| self.shunned(node, &service.seat))?;
         Some(if self.holder(&rival.seat) == Some(node) { Lack::SameNode(rival.title()) } else { Lack::SameLabel(rival.title()) })
     }
 
@@ -231,6 +243,7 @@ impl World {
             self.rival(node, service),
             awaited.cloned().map(Lack::After),
             self.stray_node(service).map(Lack::Stray),
+            self.catalog.maintained.contains(&service.seat).then_some(Lack::Maintenance),
             self.doubt(means, service),
         ];
         all.into_iter().flatten()

@@ -2,6 +2,7 @@
 //!
 //! - The cores: `catalog` says what the administrator wants, and `world` adds what the nodes do. `lack` says whether a service
 //!   could start on a node, `place` chooses the owners, and [`handover`] keeps two of them apart.
+//! - `apart` keeps two groups off one node.
 //! - `rehearsal` lets each node try the starts without their effects, and `hooks` notices a hook that has outlasted its term.
 //! - `seat` runs one term under the seat's `lock`. `resident` does that for a seat without a keeper.
 //! - `edit` changes the catalog for a command, and `wait` watches the owners act on the change. `admit` refuses a
@@ -9,6 +10,7 @@
 //! - `command` and `report` have what the commands and the reports of all products share.
 
 mod admit;
+mod apart;
 pub(crate) mod catalog;
 mod command;
 pub(crate) mod edit;

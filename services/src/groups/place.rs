@@ -62,14 +62,14 @@ impl World {
         let mut loads = VecMap::new();
         self.holders.values().for_each(|(holder, _)| *loads.entry(*holder).or_default() += 1);
         let mut waits = BTreeMap::new();
-        // The members of a troupe keep apart, so each choice must see the earlier ones. A node that returns gets its own member back.
+        // Some seats keep apart, so each choice must see the earlier ones. A node that returns gets its own member of a troupe back.
         let (mut planned, mut free) =
             (Cow::Borrowed(self), Vec::from_iter(self.catalog.seats().filter(|seat| !self.holders.contains_key(*seat))));
         free.sort_by_key(|seat| self.awaited(seat).is_none_or(|(last, _)| !self.offers.contains_key(&last)));
         for seat in free {
             let candidates = planned.candidates(seat, &loads);
             let Some(best) = candidates.first() else { continue };
-            if self.catalog.is_member(seat) {
+            if self.catalog.is_member(seat) || self.catalog.apart_from(seat).next().is_some() {
                 planned.to_mut().holders.insert(seat.clone(), (*best, Term::default()));
             }
             let respite = self.awaited(seat).filter(|(last, _)| *last != node).map_or(Duration::ZERO, |(_, time)| time);
@@ -117,6 +117,7 @@ impl World {
             || must_leave
             || self.catalog.moves.get(seat).is_some_and(|order| order.term == term)
             || self.must_give_way(node, seat)
+            || self.must_part(node, seat)
             || self.catalog.active(seat).nth(kept).is_some_and(runs) && others().any(|other| self.fit(other, seat) > kept)
             || fails_check && others().any(|other| self.is_healthy(other, seat) && self.fit(other, seat) >= kept)
     }
@@ -161,6 +162,9 @@ impl World {
             mount: self.mount(means, service).ok().flatten(),
             born: service.born,
             phase: Default::default(),
+            more_mounts: self.more_mounts(means, service).unwrap_or_default(),
+            is_maintained: self.catalog.maintained.contains(seat),
+            reload: service.reload,
             term_lead: self.catalog.terms.lead(&service.name),
         };
         let (failed, all) = (self.history(seat).nodes, self.catalog.active(seat).count());
@@ -275,6 +279,16 @@ pub(crate) mod tests {
         run_on(&mut world, 1, &["a"]);
         assert_eq!(world.others_for(&a(), NodeId(1)).count(), 0);
         assert_eq!(world.expected_orders(&a()).unwrap().members[0].gate, Gate::Wait(Reason::WaitsFor("b".into())));
+    }
+
+    #[test]
+    fn groups_keep_apart() {
+        let mut world = world("a.on = 'n1, n2'\nb.on = 'n1, n3'\nc.with = 'a'\nc.apart = 'b'");
+        assert_eq!(taken(&world), ["a", "", "b"]);
+        world.holders.insert("b".parse().unwrap(), (NodeId(1), Term(1)));
+        run_on(&mut world, 1, &["a"]);
+        assert!(world.expected_orders(&a()).is_none() && !world.must_part(NodeId(1), &"b".parse().unwrap()));
+        assert!(catalog("a.apart = 'b'\nb.with = 'a'").is_err() && catalog("a.apart = 'b'").is_err());
     }
 
     #[test]

@@ -43,9 +43,11 @@ impl World {
     fn rehearsal(&self, node: NodeId, means: &Means, service: &Service) -> Option<Rehearsal> {
         let mut spec = matches!(service.kind(), SeatKind::Program | SeatKind::Kept).then(|| service.spec.clone())?;
         // The server behind an address alone runs on every node.
-        spec.check.take_if(|_| service.spec.has_program() || service.is_stopped);
+        spec.check
+            .take_if(|_| service.spec.has_program() || service.is_stopped || self.catalog.maintained.contains(&service.seat));
         let (mount, is_fit) = (self.mount(means, service).ok().flatten(), self.unfitness(node, means, service).is_none());
-        Some(Rehearsal { name: service.name.clone(), edition: service.edition, spec, mount, is_fit })
+        let more_mounts = self.more_mounts(means, service).unwrap_or_default();
+        Some(Rehearsal { name: service.name.clone(), edition: service.edition, spec, mount, more_mounts, is_fit })
     }
 }
 

@@ -19,7 +19,9 @@ impl World {
     /// A warning for each node that is eligible for a service, but has failed its rehearsal.
     pub(crate) fn doubts(&self, service: &Service) -> Vec<String> {
         let warning = |node: &NodeId| {
-            let lack = self.why_not(*node, service).filter(|lack| lack.effect(self.means(*node)) == Effect::Doubt)?;
+            let lack = self
+                .why_not(*node, service)
+                .filter(|lack| lack.effect(self.means(*node)) == Effect::Doubt && *lack != Lack::Maintenance)?;
             Some(format!("warning: {} could not take over {}, because it {lack}", node_name(&self.config, *node), service.name))
         };
         self.offers.keys().filter(|node| self.holder(&service.seat) != Some(**node)).filter_map(warning).collect()
@@ -60,6 +62,7 @@ impl World {
             log_bytes: None,
             max_log_bytes: None,
             partitions: Vec::new(),
+            problems: Vec::new(),
         }
     }
 
@@ -102,6 +105,7 @@ impl World {
             (_, Some(failure @ Reason::CannotRestore(_)), _) if self.has_failed_everywhere(&service.seat) => {
                 (ServiceState::Stuck, failure)
             }
+            (Some(member), ..) if member.reason == Reason::Maintained => (member.state, Reason::Maintained),
             (_, Some(failure), _) => (ServiceState::Failing, failure),
             (Some(member), ..) => (member.state, member.reason.clone()),
             (None, ..) => (ServiceState::Waiting, Reason::NoOwner),

@@ -7,6 +7,7 @@ use super::world::World;
 use crate::admin::{Answers, find};
 use crate::kind::SeatKind;
 use crate::messages::ServiceState;
+use crate::reason::Reason;
 use crate::spec::Kind;
 use crate::{Name, Part, Services};
 use cluster::NodeId;
@@ -38,6 +39,9 @@ impl World {
         let holders = self.catalog.parts(&service.name).filter_map(|part| self.holder(&part.seat));
         let nodes = Vec::from_iter(BTreeSet::from_iter(holders).into_iter().map(|node| node_name(&self.config, node)));
         let line = match (self.status_of(service).state, self.trouble(service)) {
+            _ if self.catalog.maintained.contains(&service.seat) => {
+                format!("{} is in maintenance on {}", service.name, nodes.join(", "))
+            }
             (ServiceState::Done, _) => format!("{0} is done; 'pulsar ha start {0} --anew' runs it again", service.name),
             (_, Some(why)) => format!("{} runs on {}\nwarning: its checkpoints fail: {why}", service.name, nodes.join(", ")),
             _ => format!("{} runs on {}", service.name, nodes.join(", ")),
@@ -47,7 +51,12 @@ impl World {
 
     /// Whether a service is ready, and will stay where it is.
     fn has_arrived(&self, service: &Service) -> bool {
-        self.is_ready(&service.name) && self.expected_orders(&service.seat).is_some_and(|orders| orders.keeps(&service.name))
+        let is_up = if self.catalog.maintained.contains(&service.seat) {
+            self.state_of(service).1 == Reason::Maintained
+        } else {
+            self.is_ready(&service.name)
+        };
+        is_up && self.expected_orders(&service.seat).is_some_and(|orders| orders.keeps(&service.name))
     }
 
     /// Whether a start of a service is under way, even if an earlier one has failed.

@@ -1,15 +1,17 @@
-//! The commands of `pulsar ha` that stop, start and move a service.
+//! The commands of `pulsar ha` that stop, start, reload and move a service, or hand it to the administrator.
 
 use crate::admin::{Answers, find};
-use crate::groups::catalog::Move;
+use crate::groups::catalog::{Move, Service};
 use crate::groups::edit::Change;
 use crate::groups::lack::Lack;
+use crate::groups::wait::{Pace, SLACK};
 use crate::messages::ServiceState;
 use crate::{Name, Services};
 use node::admin::find_node;
 use node::failure::{Failure, Outcome};
 use node::report::status::node_name;
 use std::sync::Arc;
+use tokio::time::Instant;
 
 /// When a command starts a service.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -104,6 +106,73 @@ impl Services {
             }
             _ => Ok(ready),
         }
+    }
+
+    /// Begins or ends the maintenance of a service's group.
+    pub(crate) async fn maintain(self: &Arc<Self>, name: Name, cancel: bool, answers: &Answers) -> Outcome<String> {
+        let own = name.clone();
+        let change: Change = Box::new(move |world, catalog| {
+            let (seat, edition) = (&find(&world.catalog, &own)?.seat, catalog.edition);
+            if cancel {
+                catalog.maintained.remove(seat);
+                return Ok(());
+            }
+            if let Some(kept) = world.catalog.group(seat).find(|service| service.has_cell()) {
+                return Err(Failure::new(format!(
+                    "{} returns to its checkpoints, which would undo a repair; stop it instead",
+                    kept.title()
+                )));
+            }
+            catalog.maintained.insert(seat.clone());
+            // A service that fails everywhere would otherwise wait for its next attempt.
+            let is_failing = |own: &&Service| world.state_of(own).0 == ServiceState::Failing && !world.is_starting(own);
+            for failing in world.catalog.active(seat).filter(is_failing) {
+                catalog.get_mut(&failing.name).into_iter().for_each(|service| service.edition = edition);
+            }
+            Ok(())
+        });
+        let world = self.edit(change, answers).await?;
+        let names = world.catalog.active(&find(&world.catalog, &name)?.seat).map(|service| service.name.clone());
+        let ready = self.until_ready(&Vec::from_iter(names), answers).await?;
+        let last = if cancel {
+            format!("the maintenance of {name} has ended")
+        } else {
+            format!("Pulsar neither checks nor starts its programs until 'pulsar ha maintenance {name} --cancel'")
+        };
+        Ok(format!("{ready}\n{last}").trim_start().into())
+    }
+
+    pub(crate) async fn reload(self: &Arc<Self>, name: Name, answers: &Answers) -> Outcome<String> {
+        let own = name.clone();
+        let change: Change = Box::new(move |world, catalog| {
+            let (spec, edition) = (&find(&world.catalog, &own)?.spec, catalog.edition);
+            if spec.care.reload.is_none() && spec.unit.is_none() {
+                return Err(Failure::new(format!(
+                    "service {own} has no command for a reload; give it one, as with: pulsar ha set {own} 'reload=kill -HUP $MAINPID'"
+                )));
+            }
+            if !world.is_ready(&own) {
+                return Err(Failure::new(format!("service {own} does not run; 'pulsar ha status {own}' says why")));
+            }
+            catalog.get_mut(&own).into_iter().for_each(|service| service.reload = edition);
+            Ok(())
+        });
+        let before = self.edit(change, answers).await?;
+        let (service, mut pace, began) = (find(&before.catalog, &name)?, Pace::new(answers), Instant::now());
+        let why = loop {
+            let world = self.look().await?;
+            let result = world.live(&service.seat).and_then(|record| record.progress.reloads.get(&name));
+            match result.filter(|(edition, _)| *edition >= service.reload) {
+                Some((_, Ok(()))) => return Ok(format!("service {name} has reloaded")),
+                Some((_, Err(why))) => break why.clone(),
+                None if !world.is_ready(&name) || world.starts(service) != before.starts(service) => {
+                    break "has not ended before the service".into();
+                }
+                None if began.elapsed() >= service.spec.start_time() + SLACK => break "has no result yet".into(),
+                None => pace.wait(|| format!("{name} reloads"), 0, 0).await,
+            }
+        };
+        Err(Failure::new(format!("the reload of service {name} {why}; 'pulsar ha logs {name}' shows its output")))
     }
 
     async fn rehearse_group(&self, name: &Name) -> Outcome<()> {

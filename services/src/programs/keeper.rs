@@ -4,11 +4,12 @@
 //! - Without a permit, the programs are frozen, the addresses are gone, and nothing starts.
 //! - A service starts only when all before it are ready. One service starts or stops at a time.
 //! - Checks and start times count only while the cluster is calm, and while no stall holds up this node.
+//! - In maintenance, nothing is checked, and nothing counts as a failure.
 //! - The failure of a follower restarts no program before it, unless the node is at fault.
 
 use crate::Name;
 use crate::checkpoints::report;
-use crate::messages::{Condition, Directive, Failures, Gate, Member, Orders, Permit, Progress, Report, ServiceState};
+use crate::messages::{Condition, Directive, Edition, Failures, Gate, Member, Orders, Permit, Progress, Report, ServiceState};
 use crate::reason::Reason;
 use crate::spec::TIME_MAX;
 use cluster::Instant;
@@ -19,8 +20,6 @@ use std::time::Duration;
 const CHECK_EARLY: Duration = Duration::from_millis(300);
 /// A check that takes this long may be waiting for a mount.
 const CHECK_SLOW: Duration = Duration::from_secs(1);
-/// This many failed checks in a row are a failure.
-const MISSES_MAX: u32 = 3;
 /// A command without a check is ready when it has lived this long.
 const SETTLE: Duration = Duration::from_secs(1);
 /// How long a failure counts.
@@ -56,6 +55,8 @@ pub enum Input {
     Unreachable(Name, Reason),
     /// A check has ended.
     Checked(Name, Result<(), String>),
+    /// A reload has ended.
+    Reloaded(Name, Edition, Result<(), String>),
     /// The service has no process and no address any more.
     Gone(Name),
 }
@@ -69,10 +70,14 @@ pub enum Action {
     Thaw,
     /// Start a service, and answer with `Started` or `Exited`.
     Start(Box<Member>),
-    /// Run a check, and answer with `Checked`. The flag says whether its errors belong into the log.
-    Check(Name, String, bool),
-    /// Ask a service to end, and answer with `Gone`.
-    Stop(Name),
+    /// Run a check within this time, and answer with `Checked`. The flag says whether its errors belong into the log.
+    Check(Name, String, Duration, bool),
+    /// Start or adopt the unit of a service whose maintenance has ended, and answer with `Started` or `Exited`.
+    Resume(Name),
+    /// Reload a service within this time, with this line or through systemd, and answer with `Reloaded`.
+    Reload(Name, Edition, Option<String>, Duration),
+    /// Ask a service to end, with this line or in the usual way, and answer with `Gone`.
+    Stop(Name, Option<String>),
     /// Kill a service, and answer with `Gone`.
     Kill(Name),
     /// Add a line to a service's log.
@@ -118,6 +123,8 @@ struct Run {
     miss: Option<String>,
     must_end: bool,
     has_exited: bool,
+    /// Whether its program has ended during a maintenance, or has never begun. The administrator may run the unit by hand.
+    is_idle: bool,
     failure: Option<Reason>,
 }
 
@@ -137,6 +144,7 @@ pub struct Keeper {
     /// The number of failures in a row of the service that has failed last.
     streak: u32,
     has_served: bool,
+    reloads: BTreeMap<Name, (Edition, Result<(), String>)>,
     /// Nothing starts before this time.
     paused_until: Instant,
     has_given_up: bool,
@@ -161,6 +169,7 @@ impl Keeper {
             struck_at: None,
             streak: 0,
             has_served: false,
+            reloads: BTreeMap::new(),
             paused_until: now,
             has_given_up: false,
             is_leaving: false,
@@ -203,6 +212,9 @@ impl Keeper {
         }
         self.watch(&mut out);
         self.has_served |= self.runs.first().is_some_and(|run| run.phase == Phase::Ready);
+        if !self.is_frozen {
+            self.resume(&mut out);
+        }
         self.doom();
         if !self.is_frozen {
             self.stop_next(&mut out);
@@ -222,9 +234,9 @@ impl Keeper {
         for run in &mut self.runs {
             if let Check::Running { counts, since } = &mut run.check {
                 let may_suffer = run.member.spec.dir.is_some() || self.calm - *since >= CHECK_SLOW;
-                *counts &= is_calm && !(is_stalled && may_suffer);
+                *counts &= is_calm && !run.member.is_maintained && !(is_stalled && may_suffer);
             }
-            run.began += if is_calm && is_stalled { passed } else { Duration::ZERO };
+            run.began += if is_calm && (is_stalled || run.member.is_maintained) { passed } else { Duration::ZERO };
             // The failures that have earned a start its time must outlast it.
             if run.limit > run.member.spec.start_time() && matches!(run.phase, Phase::Launching | Phase::Starting) {
                 self.quiet_since = now;
@@ -250,7 +262,7 @@ impl Keeper {
                 // A new daemon has no lease at first, and the old permit still holds.
                 self.permit = Permit { until: permit.until.max(self.permit.until), ..permit };
                 self.without_daemon_since = None;
-                orders.into_iter().for_each(|orders| self.obey(orders));
+                orders.into_iter().for_each(|orders| self.obey(orders, out));
             }
             Input::DaemonGone => self.without_daemon_since = self.without_daemon_since.or(Some(self.now)),
             Input::Leave => (self.has_given_up, self.is_leaving) = (true, true),
@@ -260,17 +272,25 @@ impl Keeper {
                     (run.phase, run.check) = (Phase::Starting, Check::Due(calm));
                 }
             }
+            Input::Exited(name, why) if self.run(&name).is_some_and(|run| run.member.is_maintained) => {
+                self.run(&name).into_iter().for_each(|run| {
+                    run.is_idle = true;
+                    run.phase = if run.phase == Phase::Launching { Phase::Starting } else { run.phase };
+                });
+                out.push(Action::Note(name.clone(), format!("{name} {why}, during its maintenance")));
+            }
             Input::Exited(name, why) => {
                 self.run(&name).into_iter().for_each(|run| run.has_exited = true);
                 self.fail(&name, why, true, out);
             }
             Input::Unreachable(name, why) => self.fail(&name, why, false, out),
             Input::Checked(name, result) => self.checked(&name, result, out),
+            Input::Reloaded(name, edition, result) => _ = self.reloads.insert(name, (edition, result)),
             Input::Gone(name) => self.runs.retain(|run| run.member.name != name),
         }
     }
 
-    fn obey(&mut self, orders: Orders) {
+    fn obey(&mut self, orders: Orders, out: &mut Vec<Action>) {
         if orders.basis != self.orders.basis {
             (self.failures, self.struck_at, self.paused_until) = (Failures::default(), None, self.now);
         }
@@ -279,11 +299,16 @@ impl Keeper {
                 // A program stays on the mount on which it has started.
                 let mounts = run.member.mount.as_ref().zip(member.mount.as_ref());
                 run.must_end |= mounts.is_some_and(|(used, now)| !now.all.is_empty() && !now.all.contains(&used.here));
+                if member.reload > run.member.reload && !run.must_end {
+                    let (line, limit) = (member.spec.care.reload.clone(), member.spec.start_time());
+                    out.push(Action::Reload(member.name.clone(), member.reload, line, limit));
+                }
                 run.member = Member { mount: run.member.mount.take(), ..member.clone() };
             }
         }
         self.orders = orders;
         let (members, runs) = (&self.orders.members, &self.runs);
+        self.reloads.retain(|name, _| members.iter().any(|member| member.name == *name));
         // The last orders of a term are empty, and the record keeps its numbers.
         self.starts.retain(|name, _| {
             members.is_empty() || members.iter().chain(runs.iter().map(|run| &run.member)).any(|m| m.name == *name)
@@ -305,9 +330,10 @@ impl Keeper {
             Err(_) => {}
         }
         run.check = Check::Due(calm + if run.phase == Phase::Ready { run.member.spec.check_every() } else { CHECK_EARLY });
-        if run.phase == Phase::Ready && run.misses >= MISSES_MAX {
+        if run.phase == Phase::Ready && counts && run.misses >= run.member.spec.check_misses() {
             let why = Reason::FailedChecks(format!(
-                "{MISSES_MAX} checks in a row: the last one {}",
+                "{} checks in a row: the last one {}",
+                run.misses,
                 run.miss.as_deref().unwrap_or_default()
             ));
             self.fail(name, why, true, out);
@@ -317,7 +343,7 @@ impl Keeper {
     /// The first failure restarts a service, and a second one ends the term. A restart cannot help a bare address.
     fn fail(&mut self, name: &Name, why: Reason, may_pass: bool, out: &mut Vec<Action>) {
         let has_given_up = self.has_given_up;
-        let Some(run) = self.run(name).filter(|run| !run.must_end && !has_given_up) else { return };
+        let Some(run) = self.run(name).filter(|run| !run.must_end && !has_given_up && !run.member.is_maintained) else { return };
         (run.must_end, run.failure) = (true, Some(why.clone()));
         let can_restart = may_pass && run.member.spec.has_program();
         out.push(Action::Note(name.clone(), format!("{name} {why}")));
@@ -350,6 +376,8 @@ impl Keeper {
                     out.push(Action::Note(name.clone(), format!("{name} has not ended within its stop time, and is killed")));
                     out.push(Action::Kill(name.clone()));
                 }
+                // The followers need their addresses too.
+                Phase::Starting if run.member.is_maintained && run.is_idle => run.phase = Phase::Ready,
                 Phase::Starting
                     if is_done || !is_restoring && spec.check.is_none() && (spec.command.is_empty() || has_settled) =>
                 {
@@ -362,14 +390,35 @@ impl Keeper {
                 }
                 _ => {}
             }
-            let is_due = is_calm && !is_done && !run.must_end && matches!(run.check, Check::Due(at) if at <= calm);
+            let is_due = is_calm
+                && !is_done
+                && !run.member.is_maintained
+                && !run.must_end
+                && matches!(run.check, Check::Due(at) if at <= calm);
             if let (true, Phase::Starting | Phase::Ready, Some(line)) = (is_due, run.phase, &spec.check) {
                 run.check = Check::Running { counts: !(self.permit.is_stalled && spec.dir.is_some()), since: calm };
                 // The checks of a slow start would push the program's own lines out of sight.
-                out.push(Action::Check(name.clone(), line.clone(), run.phase == Phase::Ready || run.misses == 0));
+                out.push(Action::Check(
+                    name.clone(),
+                    line.clone(),
+                    spec.check_timeout(),
+                    run.phase == Phase::Ready || run.misses == 0,
+                ));
             }
         }
         late.into_iter().for_each(|(name, why)| self.fail(&name, why, true, out));
+    }
+
+    /// Takes the programs back whose maintenance has ended. A unit that the administrator has started keeps running.
+    fn resume(&mut self, out: &mut Vec<Action>) {
+        for run in self.runs.iter_mut().filter(|run| run.is_idle && !run.member.is_maintained && !run.must_end) {
+            if run.member.spec.unit.is_some() {
+                (run.is_idle, run.phase, run.began, run.misses) = (false, Phase::Launching, self.calm, 0);
+                out.push(Action::Resume(run.member.name.clone()));
+            } else {
+                run.must_end = true;
+            }
+        }
     }
 
     /// Finds the runs that must end. Each takes those with it that follow it in the orders.
@@ -400,7 +449,10 @@ impl Keeper {
             out.push(Action::Kill(name));
         } else {
             run.phase = Phase::Stopping(self.now);
-            out.extend([Action::Note(name.clone(), format!("stopping {name}")), Action::Stop(name)]);
+            out.extend([
+                Action::Note(name.clone(), format!("stopping {name}")),
+                Action::Stop(name, run.member.spec.care.stop.clone()),
+            ]);
         }
     }
 
@@ -425,6 +477,7 @@ impl Keeper {
         let late = [&self.orders.late, &self.failures.late].into_iter().filter_map(|late| late.get(&member.name));
         let factor = late.fold(1, |factor: u32, count| factor.saturating_mul(2u32.saturating_pow(*count)));
         self.runs.push(Run {
+            is_idle: member.is_maintained && member.spec.has_program(),
             limit: member.spec.start_time().saturating_mul(factor).min(TIME_MAX),
             member,
             phase: Phase::Launching,
@@ -454,6 +507,8 @@ impl Keeper {
             has_given_up: self.has_given_up,
             is_leaving: self.is_leaving,
             has_served: self.has_served,
+            reloads: self.reloads.clone(),
+            takes_care: true,
             users: BTreeMap::new(),
             usage: None,
             roster: None,
@@ -469,6 +524,13 @@ impl Keeper {
             }
             Some(Run { failure: Some(why), .. }) => (ServiceState::Failing, why.clone()),
             Some(Run { must_end: true, .. }) => (ServiceState::Waiting, Reason::Stopping),
+            Some(Run { phase: Phase::Launching, is_idle: true, .. }) => (ServiceState::Starting, Reason::NotReady),
+            Some(run @ Run { is_idle: true, .. }) => {
+                (ServiceState::Waiting, if run.member.is_maintained { Reason::Maintained } else { Reason::AboutToStart })
+            }
+            Some(run) if run.member.is_maintained => {
+                (if run.phase == Phase::Ready { ServiceState::Running } else { ServiceState::Starting }, Reason::Maintained)
+            }
             Some(Run { phase: Phase::Ready, .. }) => (ServiceState::Running, Reason::None),
             Some(run) if run.misses > 0 && !run.member.spec.has_program() => (ServiceState::Starting, Reason::FailsCheck),
             Some(_) => (ServiceState::Starting, Reason::NotReady),
@@ -489,6 +551,7 @@ impl Keeper {
         };
         match (&member.gate, self.first_unready()) {
             (Gate::Wait(why) | Gate::Shut(why), _) => why.clone(),
+            (Gate::Open, Some(first)) if first.name != *name && member.is_maintained => Reason::Maintained,
             (Gate::Open, Some(first)) if first.name != *name => Reason::WaitsFor(first.name.to_string()),
             (Gate::Open, _) => Reason::AboutToStart,
         }

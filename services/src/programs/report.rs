@@ -23,6 +23,12 @@ impl World {
         let down = |level, action| Problem { code: "service_down".into(), level, what: what.clone(), action };
         match (status.state, self.failure_of(service)) {
             (ServiceState::Stopped | ServiceState::Done, _) => None,
+            (state, _) if self.catalog.maintained.contains(&service.seat) && state != ServiceState::Stuck => Some(Problem {
+                code: "service_maintenance".into(),
+                level: Level::Warning,
+                what: format!("service {name} is in maintenance, so Pulsar neither checks nor restarts it"),
+                action: format!("run 'pulsar ha maintenance {name} --cancel' after your work"),
+            }),
             (ServiceState::Failing, _) => Some(failing(Level::Bad, what.clone())),
             (ServiceState::Starting, _) => Some(down(Level::Warning, format!("wait; {logs}"))),
             (ServiceState::Waiting, _) => Some(down(

@@ -202,7 +202,9 @@ impl Floor {
                     (Input::Started(member.name), 300)
                 }
                 Action::Check(name, ..) => (Input::Checked(name, Ok(())), 100),
-                Action::Stop(name) => (Input::Gone(name), 1500),
+                Action::Resume(name) => (Input::Started(name), 300),
+                Action::Reload(name, edition, ..) => (Input::Reloaded(name, edition, Ok(())), 100),
+                Action::Stop(name, _) => (Input::Gone(name), 1500),
                 Action::Kill(name) => (Input::Gone(name), 20),
                 Action::Note(..) => continue,
                 Action::Abort => return host.keepers.remove(seat).and(None),

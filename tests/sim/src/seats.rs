@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 /// The files that the administrator applies. They move services between groups, and addresses between services.
 const FILES: [&str; 3] = [
     "a = { ip = '::2' }\nb = { ip = '::3', check = 'true', with = 'a' }\nc = { command = 'true', after = 'b' }",
-    "a = { ip = '::3' }\nb = { ip = '::2', check = 'true' }\nc = { command = 'true', with = 'b' }",
+    "a = { ip = '::3', apart = 'c' }\nb = { ip = '::2', check = 'true' }\nc = { command = 'true', with = 'b', reload = 'true' }",
     "b = { command = 'true' }\nc = { ip = '::2', on = 'n2, n1, n3' }\na = { ip = '::3', with = 'c' }",
 ];
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -155,13 +155,15 @@ impl<'a> Run<'a> {
         let rng = &mut self.world.rng;
         let name = NAMES[rng.below(3) as usize].parse().expect("the name is valid");
         let other = format!("n{}", 1 + rng.below(self.services.len() as u64));
-        let order = match rng.below(8) {
+        let order = match rng.below(10) {
             0 | 1 => apply(FILES[rng.below(3) as usize]),
             2 => Order::Move(name, rng.percent(50).then_some(other)),
             3 => Order::Stop(name),
             4 => Order::Start(name),
             5 => Order::Restart(name),
             6 => Order::Remove(name),
+            7 => Order::Maintain { name, cancel: rng.percent(50) },
+            8 => Order::Reload(name),
             _ => Order::Standby { node: other, cancel: rng.percent(60) },
         };
         self.begin(node, order);
@@ -282,6 +284,9 @@ impl<'a> Run<'a> {
         self.heal().await?;
         // These fail while a service that they need is stopped, or pauses after its failures.
         let file = FILES[self.world.rng.below(3) as usize];
+        for name in NAMES {
+            let _ = self.order(0, Order::Maintain { name: name.parse()?, cancel: true }).await;
+        }
         for _ in 0..2 {
             let _ = self.order(0, apply(file)).await;
             for status in self.services[0].clone().ok_or("n1 is down")?.overview().await.services {

@@ -10,9 +10,9 @@ use cluster::shell::clock::unix_seconds;
 use daemon::control::Request;
 use node::failure::{Cause, Context, Failure, Outcome};
 use node::report::answer::Answer;
-use node::report::status::{SCHEMA_VERSION, ServiceState, ServiceStatus};
+use node::report::status::{Level, SCHEMA_VERSION, ServiceState, ServiceStatus};
 use services::admin::Order;
-use services::spec::{self, Address, Kind, Spec};
+use services::spec::{self, Address, Care, Kind, Spec};
 use services::{Name, language};
 use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
@@ -34,6 +34,30 @@ pub(super) enum HaCommand {
         /// Print JSON
         #[arg(long)]
         json: bool,
+        /// Show only problems; exit code 0 if all is well, 1 for warnings, 2 if a service is down, 3 if the named one is stopped
+        #[arg(short = 'x')]
+        problems_only: bool,
+    },
+    /// Change options of a service. It restarts only if the change needs that
+    Set {
+        /// Name of the service
+        name: Name,
+        /// The keys of `pulsar apply`, such as check_every=5s or ip=10.0.0.1,10.0.0.2. An empty value unsets a key, and a repeated key makes a list. env=KEY=VALUE sets one variable, and env=KEY removes it
+        #[arg(value_name = "KEY=VALUE", required = true, value_parser = pair)]
+        pairs: Vec<(String, String)>,
+        /// Only print the plan
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Let a service read its settings again, with its --reload or with `systemctl reload`
+    Reload(Named),
+    /// Leave the programs of a service's group to you. Pulsar keeps the fence and the addresses, but neither checks nor restarts
+    Maintenance {
+        /// Name of the service
+        name: Name,
+        /// End the maintenance. Pulsar starts what does not run
+        #[arg(long)]
+        cancel: bool,
     },
     /// Print the output of a service
     Logs {
@@ -91,12 +115,14 @@ pub(super) struct AddArgs {
     /// An address that moves with it, for IPv4 or IPv6. May be repeated
     #[arg(long, value_name = "ADDR[%IFACE]", value_delimiter = ',')]
     ip: Vec<Address>,
-    /// Its working directory, on a mount of this cluster. Only nodes that mount that file system run it
+    /// Its working directory, on a mount of this cluster. Only nodes that mount that file system run it. Repeat it for further directories that it needs
     #[arg(long, value_name = "PATH")]
-    dir: Option<PathBuf>,
-    /// A line for the shell, which succeeds while the service is healthy. It runs every 2 s
+    dir: Vec<PathBuf>,
+    /// A line for the shell, which succeeds while the service is healthy
     #[arg(long, value_name = "CMD")]
     check: Option<String>,
+    #[command(flatten)]
+    care: CareArgs,
     /// Run on the same node as this service, and start after it
     #[arg(long, value_name = "NAME")]
     with: Option<Name>,
@@ -133,6 +159,38 @@ pub(super) struct AddArgs {
 }
 
 #[derive(Debug, Args)]
+struct CareArgs {
+    /// The pause between two checks [default: 2s, or 1s for addresses alone]
+    #[arg(long, value_name = "TIME", value_parser = spec::time)]
+    check_every: Option<Duration>,
+    /// How long a check may take [default: 5s]
+    #[arg(long, value_name = "TIME", value_parser = spec::time)]
+    check_timeout: Option<Duration>,
+    /// This many failed checks in a row are a failure [default: 3]
+    #[arg(long, value_name = "COUNT")]
+    check_misses: Option<u32>,
+    /// A line for the shell that must succeed before each start, such as one that moves a cloud's address
+    #[arg(long, value_name = "CMD")]
+    before_start: Option<String>,
+    /// A line for the shell that asks the command to end, such as 'kill -INT $MAINPID' [default: SIGTERM to all its processes]
+    #[arg(long, value_name = "CMD")]
+    stop: Option<String>,
+    /// A line for the shell that `pulsar ha reload` runs, such as 'kill -HUP $MAINPID'
+    #[arg(long, value_name = "CMD")]
+    reload: Option<String>,
+    /// Never run on the same node as this service. May be repeated
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    apart: Vec<Name>,
+}
+
+impl CareArgs {
+    fn with(self, more_dirs: Vec<String>) -> Care {
+        let CareArgs { check_every, check_timeout, check_misses, before_start, stop, reload, apart } = self;
+        Care { check_every, check_timeout, check_misses, before_start, stop, reload, more_dirs, apart }
+    }
+}
+
+#[derive(Debug, Args)]
 pub(super) struct ApplyArgs {
     /// A TOML file with a section for each service; - reads standard input
     #[arg(required_unless_present = "print")]
@@ -157,10 +215,19 @@ pub(super) fn user(name: &str) -> Result<String, String> {
     found.map(|user| user.name).ok_or_else(|| "this machine has no such user; 'getent passwd' lists them".into())
 }
 
+/// Reads a pair of `ha set`.
+fn pair(text: &str) -> Result<(String, String), String> {
+    let (key, value) = text.split_once('=').ok_or("write it as KEY=VALUE, or as KEY= to unset the key")?;
+    let is_path = key == "dir" && !value.is_empty();
+    Ok((key.into(), if is_path { resolve(Path::new(value)).map_err(|failure| failure.message)? } else { value.into() }))
+}
+
 impl AddArgs {
     fn order(self) -> Outcome<Order> {
-        let AddArgs { name, ip, dir, check, with, after, on, user, env, start_time, stop_time, keep, hold, unit, command } = self;
-        let (dir, on) = (dir.as_deref().map(resolve).transpose()?, on.iter().map(|selector| selector.trim().into()).collect());
+        let AddArgs { name, care, ip, dir, check, with, after, on, user, env, start_time, stop_time, keep, hold, unit, command } =
+            self;
+        let mut dirs = dir.iter().map(|dir| resolve(dir)).collect::<Outcome<Vec<_>>>()?.into_iter();
+        let (dir, on) = (dirs.next(), on.iter().map(|selector| selector.trim().into()).collect());
         let env = env.into_iter().collect();
         let spec = Spec {
             command,
@@ -168,6 +235,7 @@ impl AddArgs {
             ip,
             dir,
             check,
+            care: care.with(dirs.collect()),
             with,
             after,
             on,
@@ -210,7 +278,11 @@ pub(super) fn resolve(dir: &Path) -> Outcome<String> {
 pub(super) fn run(place: &Place, command: HaCommand) -> Outcome<u8> {
     let order = match command {
         HaCommand::Add(args) => args.order()?,
-        HaCommand::Status { name, json } => return status(place, Kind::Service, name, json, show),
+        HaCommand::Set { name, pairs, dry_run } => Order::Set { name, pairs, dry_run },
+        HaCommand::Reload(Named { name }) => Order::Reload(name),
+        HaCommand::Maintenance { name, cancel } => Order::Maintain { name, cancel },
+        HaCommand::Status { name, json, problems_only: true } => return problems(place, name.as_ref(), json),
+        HaCommand::Status { name, json, .. } => return status(place, Kind::Service, name, json, show),
         HaCommand::Logs { name, lines, follow, node } => Order::Logs { name, node, lines, follow },
         HaCommand::Move { name, node } => Order::Move(name, node),
         HaCommand::Stop(Named { name }) => Order::Stop(name),
@@ -232,7 +304,7 @@ pub(super) fn run(place: &Place, command: HaCommand) -> Outcome<u8> {
 
 /// Shows notes and progress, and passes the other interim answers on.
 pub(super) fn ask_with(place: &Place, order: Order, mut other: impl FnMut(Answer)) -> Outcome<Answer> {
-    let answer = place.call_with_bar(Request::Services(order), SILENCE_MAX, |bar, answer| match answer {
+    let answer = place.call_with_bar(Request::Services(order.for_any_daemon()), SILENCE_MAX, |bar, answer| match answer {
         Answer::Note { text } => say!("{text}"),
         Answer::Progress { text, done, total } if total > 0 => bar.show(&text, done, total),
         answer => other(answer),
@@ -299,6 +371,33 @@ pub(super) fn status(
         say!("not eligible: {why}");
     }
     Ok(0)
+}
+
+/// The exit code of `ha status -x`. An older daemon names no problems, so the state counts too.
+fn exit_code(item: &ServiceStatus, is_named: bool) -> u8 {
+    match item.state {
+        ServiceState::Stopped if is_named => 3,
+        _ if !item.problems.is_empty() => 1 + u8::from(item.problems.iter().any(|problem| problem.level == Level::Bad)),
+        ServiceState::Running | ServiceState::Done | ServiceState::Stopped => 0,
+        ServiceState::Starting => 1,
+        ServiceState::Waiting | ServiceState::Failing | ServiceState::Stuck => 2,
+    }
+}
+
+fn problems(place: &Place, name: Option<&Name>, as_json: bool) -> Outcome<u8> {
+    // A monitor must not take a cluster that gives no answer for a warning.
+    let mut items = items(place, Kind::Service, name).map_err(|failure| failure.code(2))?;
+    items.retain(|item| exit_code(item, name.is_some()) > 0);
+    if as_json {
+        json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "items": items }))?;
+    }
+    for item in items.iter().filter(|_| !as_json) {
+        item.problems.iter().for_each(|problem| say!("{}: {}\n  {}", problem.code, problem.what, problem.action));
+        if item.problems.is_empty() {
+            say!("service {} is {}", item.name, item.state);
+        }
+    }
+    Ok(items.iter().map(|item| exit_code(item, name.is_some())).max().unwrap_or(0))
 }
 
 fn show(items: &[ServiceStatus], _: bool) {

@@ -109,4 +109,7 @@ pub struct ServiceStatus {
     /// The partitions of a store.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub partitions: Vec<PartitionStatus>,
+    /// Those problems of the cluster that concern it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<super::Problem>,
 }

@@ -34,6 +34,9 @@ impl Bench {
             born: Default::default(),
             phase: Default::default(),
             term_lead: 0,
+            more_mounts: Vec::new(),
+            is_maintained: false,
+            reload: Edition(0),
         };
         let members = names.iter().map(member).collect();
         let (keeper, now) = (Keeper::new(Instant(0)), Instant(0));
@@ -54,7 +57,9 @@ impl Bench {
         for action in self.keeper.step(self.now, input) {
             let (word, answer) = match action {
                 Action::Start(member) => (format!("+{}", member.name), Some(Input::Started(member.name))),
-                Action::Stop(name) => (format!("-{name}"), self.obeys.then_some(Input::Gone(name))),
+                Action::Resume(name) => (format!("={name}"), Some(Input::Started(name))),
+                Action::Reload(name, edition, ..) => (format!("~{name}"), Some(Input::Reloaded(name, edition, Ok(())))),
+                Action::Stop(name, _) => (format!("-{name}"), self.obeys.then_some(Input::Gone(name))),
                 Action::Kill(name) => (format!("!{name}"), self.obeys.then_some(Input::Gone(name))),
                 Action::Check(name, ..) => {
                     (String::new(), Some(Input::Checked(name, self.is_healthy.then_some(()).ok_or("no".into()))))
@@ -240,4 +245,32 @@ fn each_late_start_doubles_the_time() {
     (bench.is_healthy, bench.rules.late) = (false, [(name("a"), 3)].into());
     assert_eq!([bench.pass(479), bench.pass(2), bench.pass(958)], ["Thaw +a", "-a +a", ""]);
     assert_eq!((bench.pass(2), bench.keeper.report().progress.failures.late[&name("a")]), ("-a".into(), 2));
+}
+
+#[test]
+fn maintenance_neither_checks_nor_restarts() {
+    let mut bench = Bench::new(&["a", "b"], Some("true"));
+    bench.members[0].spec.unit = Some("a.service".into());
+    bench.pass(2);
+    let maintain = |bench: &mut Bench, is_maintained: bool| {
+        bench.is_healthy = !is_maintained;
+        bench.members.iter_mut().for_each(|member| member.is_maintained = is_maintained);
+        bench.pass(100)
+    };
+    assert_eq!(maintain(&mut bench, true), "");
+    ["a", "b"].into_iter().for_each(|name| bench.exit(name));
+    assert_eq!((bench.pass(100), bench.keeper.report().progress.failures.count), (String::new(), 0));
+    assert_eq!(maintain(&mut bench, false), "=a -b +b", "the unit may run again, by hand");
+    assert_eq!([true, false].map(|is_maintained| maintain(&mut bench, is_maintained)), ["", ""]);
+}
+
+#[test]
+fn checks_and_reloads_follow_the_orders() {
+    let mut bench = Bench::new(&["a"], Some("true"));
+    bench.members[0].reload = Edition(1);
+    (bench.members[0].spec.care.check_every, bench.members[0].spec.care.check_misses) = (Some(100 * STEP), Some(5));
+    assert_eq!(bench.pass(1), "Thaw +a");
+    (bench.is_healthy, bench.members[0].reload) = (false, Edition(2));
+    assert_eq!([bench.pass(48), bench.pass(2)], ["~a", "-a +a"]);
+    assert_eq!(bench.keeper.report().progress.reloads[&name("a")], (Edition(2), Ok(())));
 }

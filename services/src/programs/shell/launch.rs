@@ -44,6 +44,8 @@ pub(crate) struct Plan {
     pub env: BTreeMap<String, String>,
     pub dir: Option<String>,
     pub mount: Option<Mount>,
+    #[serde(default)]
+    pub more_mounts: Vec<Mount>,
     /// The role of the cell that runs the program, if it has one.
     #[serde(default)]
     pub cell: Option<Role>,
@@ -72,7 +74,7 @@ fn run(plan: &Plan) -> io::Result<Infallible> {
     let _ = rustix::process::configure_io_flusher_behavior(false);
     let _ = std::fs::write("/proc/self/oom_score_adj", "0");
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
-    if let Some(place) = &plan.mount {
+    for place in plan.mount.iter().chain(&plan.more_mounts) {
         require_mounted(&place.here)?;
         bind(place).map_err(failed("cannot put the mount in its expected place"))?;
     }

@@ -187,8 +187,10 @@ impl Process {
                 tokio::spawn(program::run(self.shared.clone(), *member, self.term, tasks));
                 return Ok(());
             }
-            Action::Check(name, line, is_logged) => (name, Task::Check(line, is_logged)),
-            Action::Stop(name) => (name, Task::Stop),
+            Action::Check(name, line, limit, is_logged) => (name, Task::Check(line, limit, is_logged)),
+            Action::Resume(name) => (name, Task::Resume),
+            Action::Reload(name, edition, line, limit) => (name, Task::Reload(edition, line, limit)),
+            Action::Stop(name, line) => (name, Task::Stop(line)),
             Action::Kill(name) => (name, Task::Kill),
             Action::Note(name, text) => (name, Task::Note(text)),
             Action::Abort => return Ok(()),

@@ -8,12 +8,14 @@ use super::unit::{Activity, Unit};
 use super::{addresses, launch, log, unit};
 use crate::checkpoints::shell::{Address, Role, Rules};
 use crate::kind::SeatKind;
-use crate::messages::{Member, Term};
+use crate::messages::{Edition, Member, Term};
 use crate::programs::keeper::Input;
 use crate::programs::logs::start_note;
 use crate::reason::Reason;
 use crate::shell::OWN_PROGRAM;
-use nix::sys::signal::Signal;
+use crate::spec::TIME_MAX;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::{self, PipeWriter, Write};
@@ -29,8 +31,6 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-/// How long a check may take.
-const CHECK_TIME_MAX: Duration = Duration::from_secs(5);
 /// The pause between two looks at a unit that runs.
 const UNIT_LOOK: Duration = Duration::from_secs(1);
 /// The first and the longest pause between two looks at a service that ends.
@@ -38,12 +38,19 @@ const END_LOOK: (Duration, Duration) = (Duration::from_millis(5), Duration::from
 /// How long a line may wait for the log's disk.
 const NOTE_TIME_MAX: Duration = Duration::from_millis(200);
 
+/// The control groups of the lines that run beside a program.
+const CHECK: &str = "check";
+const BEFORE_START: &str = "before-start";
+const RELOAD: &str = "reload";
+
 /// The core's actions for one service.
 #[derive(Clone, Debug)]
 pub(super) enum Task {
-    Check(String, bool),
+    Check(String, Duration, bool),
     Note(String),
-    Stop,
+    Resume,
+    Reload(Edition, Option<String>, Duration),
+    Stop(Option<String>),
     Kill,
 }
 
@@ -56,6 +63,16 @@ pub(crate) fn describe(status: ExitStatus) -> String {
     }
 }
 
+/// Judges the end of a helper. `None` stands for one that has exceeded its limit.
+pub(super) fn judge(ended: Option<io::Result<ExitStatus>>, limit: Duration) -> Result<(), String> {
+    match ended {
+        Some(Ok(status)) if status.success() => Ok(()),
+        Some(Ok(status)) => Err(describe(status)),
+        Some(Err(error)) => Err(format!("could not start: {}", log::printable(&error.to_string()))),
+        None => Err(format!("took more than {} s", limit.as_secs_f32())),
+    }
+}
+
 struct Program {
     shared: Arc<Shared>,
     member: Member,
@@ -65,6 +82,8 @@ struct Program {
     log: Option<PipeWriter>,
     /// The addresses and the unit, once the traces have them.
     taken: Mutex<(Vec<Placed>, Option<Unit>)>,
+    /// The first process of its command, while that runs.
+    main: Mutex<Option<u32>>,
     /// Copies the output of a unit.
     journal: Mutex<Option<Child>>,
     /// The socket to the program's cell.
@@ -83,6 +102,7 @@ pub(super) async fn run(shared: Arc<Shared>, member: Member, term: Term, mut tas
         cgroup: shared.programs().child(&format!("service-{name}")),
         log: log::open(log::path(&site.logs, &name)).ok(),
         taken: Mutex::default(),
+        main: Mutex::default(),
         journal: Mutex::default(),
         cell: Mutex::default(),
         member,
@@ -92,18 +112,24 @@ pub(super) async fn run(shared: Arc<Shared>, member: Member, term: Term, mut tas
     // A blocking step cannot be cancelled, so the end must come after it.
     let prepared = program.blocking(Program::prepare).await;
     let mut work = JoinSet::new();
-    work.spawn(program.clone().live(prepared));
+    let prepared = prepared.map_err(|error| error.to_string());
+    work.spawn(program.clone().live(prepared.clone(), !program.member.is_maintained));
     work.spawn(program.clone().watch_addresses());
-    let mut is_forced = loop {
+    let (mut is_forced, stop) = loop {
         while work.try_join_next().is_some() {}
         match tasks.recv().await {
-            Some(Task::Check(line, is_logged)) => _ = work.spawn(program.clone().check(line, is_logged)),
+            Some(Task::Check(line, limit, is_logged)) => _ = work.spawn(program.clone().check(line, limit, is_logged)),
+            Some(Task::Resume) => _ = work.spawn(program.clone().live(prepared.clone(), true)),
+            Some(Task::Reload(edition, line, limit)) => _ = work.spawn(program.clone().reload(edition, line, limit)),
             Some(Task::Note(text)) => program.note(text).await,
-            Some(Task::Stop) => break false,
-            Some(Task::Kill) | None => break true,
+            Some(Task::Stop(line)) => break (false, line),
+            Some(Task::Kill) | None => break (true, None),
         }
     };
     work.shutdown().await;
+    if let Some(line) = stop {
+        is_forced = program.stop_with(line, &mut tasks).await;
+    }
     if !is_forced {
         let _ = program.blocking(Program::ask_to_end).await;
     }
@@ -176,10 +202,16 @@ impl Program {
         if placed.is_empty() { Ok(()) } else { shared.addresses.settle() }
     }
 
-    /// Starts the program, and reports its start and its end.
-    async fn live(self: Arc<Self>, prepared: io::Result<()>) {
+    /// Starts the program if it `should_run`, and reports its start and its end.
+    async fn live(self: Arc<Self>, mut prepared: Result<(), String>, should_run: bool) {
+        if let (Ok(()), Some(line)) = (&prepared, &self.member.spec.care.before_start) {
+            // The core ends a start that takes too long.
+            let ended = self.run_line(line, BEFORE_START, TIME_MAX, [self.output(), self.output()]).await;
+            prepared = ended.map_err(|why| format!("its command before the start {why}"));
+        }
         let ended = match (prepared, self.unit()) {
-            (Err(error), _) => Err(error),
+            (Err(why), _) => Err(io::Error::other(why)),
+            _ if !should_run => return self.tell_started(),
             (Ok(()), Some(unit)) => self.run_unit(unit).await,
             (Ok(()), None) => self.run_command().await,
         };
@@ -197,7 +229,6 @@ impl Program {
             sleep(addresses::RENEW).await;
             if let Some(why) = self.shared.addresses.loss(&placed) {
                 let _ = self.shared.inputs.send(Input::Unreachable(self.member.name.clone(), why));
-                return;
             }
         }
     }
@@ -215,8 +246,10 @@ impl Program {
             return self.run_cell(role).await;
         }
         let mut child = self.launch(self.member.spec.command.clone(), None, "main", [self.output(), self.output()]).await?;
+        *self.main.lock() = child.id();
         self.tell_started();
         let status = child.wait().await?;
+        *self.main.lock() = None;
         Ok(Reason::Other(describe(status) + if status.success() { ", but must stay in the foreground" } else { "" }))
     }
 
@@ -235,13 +268,13 @@ impl Program {
     }
 
     async fn run_unit(self: &Arc<Self>, unit: Unit) -> io::Result<Reason> {
-        if let Some(mount) = self.member.mount.clone() {
+        for mount in Vec::from_iter(self.member.mount.iter().chain(&self.member.more_mounts).cloned()) {
             spawn_blocking(move || launch::require_mounted(&mount.here)).await??;
         }
         let mut journal = unit.journal_command();
         *self.journal.lock() =
             journal.stdin(Stdio::null()).stdout(self.output()).stderr(Stdio::null()).kill_on_drop(true).spawn().ok();
-        let mut start = unit.start_command();
+        let mut start = unit.command("start");
         if !start.stdin(Stdio::null()).stdout(self.output()).stderr(self.output()).kill_on_drop(true).status().await?.success() {
             return Err(io::Error::other("the start of its unit has failed"));
         }
@@ -269,9 +302,16 @@ impl Program {
         group: &'static str,
         [out, errors]: [Stdio; 2],
     ) -> io::Result<Child> {
-        let Member { spec, mount, .. } = &self.member;
-        let plan =
-            Plan { command, user: spec.user().into(), env: self.env.clone(), dir: spec.dir.clone(), mount: mount.clone(), cell };
+        let Member { spec, mount, more_mounts, .. } = &self.member;
+        let plan = Plan {
+            command,
+            user: spec.user().into(),
+            env: self.env.clone(),
+            dir: spec.dir.clone(),
+            mount: mount.clone(),
+            more_mounts: more_mounts.clone(),
+            cell,
+        };
         let ((mut socket, theirs), mut refusal) = (UnixStream::pair()?, String::new());
         let theirs = theirs.into_std()?;
         theirs.set_nonblocking(false)?;
@@ -285,18 +325,68 @@ impl Program {
         if refusal.is_empty() { Ok(child) } else { Err(io::Error::other(refusal)) }
     }
 
-    async fn check(self: Arc<Self>, line: String, is_logged: bool) {
+    /// Runs a line for the shell in a control group of its own. The error ends a sentence about the line.
+    async fn run_line(
+        self: &Arc<Self>,
+        line: &str,
+        group: &'static str,
+        limit: Duration,
+        output: [Stdio; 2],
+    ) -> Result<(), String> {
+        let main = self.main.lock().map(|pid| format!("export MAINPID={pid}; ")).unwrap_or_default();
+        let run =
+            async { self.launch(vec!["/bin/sh".into(), "-c".into(), main + line], None, group, output).await?.wait().await };
+        let result = judge(timeout(limit, run).await.ok(), limit);
+        self.cgroup.child(group).kill();
+        result
+    }
+
+    async fn reload(self: Arc<Self>, edition: Edition, line: Option<String>, limit: Duration) {
+        self.note(format!("reloading {}", self.member.name)).await;
+        let result = match (line, self.unit()) {
+            (Some(line), _) => self.run_line(&line, RELOAD, limit, [self.output(), self.output()]).await,
+            (None, Some(unit)) => {
+                let mut command = unit.command("reload");
+                let run = command.stdin(Stdio::null()).stdout(self.output()).stderr(self.output()).kill_on_drop(true).status();
+                judge(timeout(limit, run).await.ok(), limit)
+            }
+            (None, None) => Err("has no command".into()),
+        };
+        let _ = self.shared.inputs.send(Input::Reloaded(self.member.name.clone(), edition, result));
+    }
+
+    /// Runs the administrator's line for a stop, and waits for the first process of the program. Returns whether time has run out.
+    async fn stop_with(self: &Arc<Self>, line: String, tasks: &mut mpsc::UnboundedReceiver<Task>) -> bool {
+        let Some(main) = self.main.lock().map(|pid| Pid::from_raw(pid.cast_signed())) else { return false };
+        let stopped = async {
+            match self.run_line(&line, "stop", TIME_MAX, [self.output(), self.output()]).await {
+                Err(why) => self.note(format!("the command for the stop {why}, so {} gets SIGTERM", self.member.name)).await,
+                Ok(()) => {
+                    while kill(main, None).is_ok() {
+                        sleep(END_LOOK.1 / 10).await;
+                    }
+                }
+            }
+        };
+        let is_late = async {
+            loop {
+                match tasks.recv().await {
+                    Some(Task::Note(text)) => self.note(text).await,
+                    Some(Task::Kill) | None => return,
+                    Some(_) => {}
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = is_late => true,
+            () = stopped => false,
+        }
+    }
+
+    async fn check(self: Arc<Self>, line: String, limit: Duration, is_logged: bool) {
         let errors = if is_logged { self.output() } else { Stdio::null() };
-        let run = async {
-            self.launch(vec!["/bin/sh".into(), "-c".into(), line], None, "check", [Stdio::null(), errors]).await?.wait().await
-        };
-        let result = match timeout(CHECK_TIME_MAX, run).await {
-            Ok(Ok(status)) if status.success() => Ok(()),
-            Ok(Ok(status)) => Err(describe(status)),
-            Ok(Err(error)) => Err(format!("could not start: {error}")),
-            Err(_) => Err(format!("took more than {} s", CHECK_TIME_MAX.as_secs())),
-        };
-        self.cgroup.child("check").kill();
+        let result = self.run_line(&line, CHECK, limit, [Stdio::null(), errors]).await;
         let _ = self.shared.inputs.send(Input::Checked(self.member.name.clone(), result));
     }
 
@@ -315,7 +405,7 @@ impl Program {
         if is_forced {
             self.cgroup.kill()
         } else {
-            self.cgroup.child("check").kill()
+            [CHECK, BEFORE_START, RELOAD].into_iter().for_each(|group| self.cgroup.child(group).kill());
         }
         let (placed, unit) = self.taken.lock().clone();
         if !unit.as_ref().is_none_or(if is_forced { Unit::clear } else { Unit::finish }) || !self.cgroup.is_empty() {

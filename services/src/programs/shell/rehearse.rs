@@ -5,7 +5,7 @@
 //! Invariant: the daemon itself never touches a mount here, because it would wait for itself.
 
 use super::launch::{self, Plan};
-use super::program::describe;
+use super::program::judge;
 use super::unit::{Properties, systemctl};
 use super::{addresses, log};
 use crate::shell::{OWN_PROGRAM, Site};
@@ -59,7 +59,7 @@ struct Outline {
 }
 
 pub(crate) async fn run(site: &Site, rehearsal: Rehearsal) -> Option<Findings> {
-    let (Rehearsal { name, spec, mount, is_fit, .. }, own) = (rehearsal, site.address);
+    let (Rehearsal { name, spec, mount, more_mounts, is_fit, .. }, own) = (rehearsal, site.address);
     let copy = spec.clone();
     let Outline { mut found, needs, user } = spawn_blocking(move || outline(&copy, own, is_fit)).await.ok()?;
     if !is_fit || found.fault.is_some() {
@@ -67,7 +67,7 @@ pub(crate) async fn run(site: &Site, rehearsal: Rehearsal) -> Option<Findings> {
     }
     let names = [("PULSAR_SERVICE", name.as_str()), ("PULSAR_NODE", &site.node), ("PULSAR_TERM", "0")];
     let env = names.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).chain(spec.env.clone()).collect();
-    let plan = Plan { user: spec.user().into(), env, dir: spec.dir.clone(), mount, ..Plan::default() };
+    let plan = Plan { user: spec.user().into(), env, dir: spec.dir.clone(), mount, more_mounts, ..Plan::default() };
     let shell = |line: &str, args: Vec<String>| Plan {
         command: [vec!["/bin/sh".into(), "-c".into(), line.into()], args].concat(),
         ..plan.clone()
@@ -84,7 +84,7 @@ pub(crate) async fn run(site: &Site, rehearsal: Rehearsal) -> Option<Findings> {
                     Some(("lacks", at)) => {
                         found.fault = needs.get(at as usize).map(|need| match need {
                             Need::Program(path) => format!("has no program {path:?} that {} can run", spec.user()),
-                            Need::Path(path) => format!("has no {path:?}, which the unit needs"),
+                            Need::Path(path) => format!("has no {path:?}, which it needs"),
                         });
                     }
                     Some(("owner", id)) if spec.dir.is_some() => {
@@ -96,12 +96,8 @@ pub(crate) async fn run(site: &Site, rehearsal: Rehearsal) -> Option<Findings> {
         }
     }
     if let Some(line) = spec.check.as_ref().filter(|_| found.fault.is_none()) {
-        found.check = Some(match launch(&shell(line, Vec::new()), Stdio::null(), spec.check_timeout()).await {
-            Some(Ok((status, _))) if status.success() => Ok(()),
-            Some(Ok((status, _))) => Err(describe(status)),
-            Some(Err(error)) => Err(format!("could not start: {}", log::printable(&error.to_string()))),
-            None => Err(format!("took more than {}", humantime::format_duration(spec.check_timeout()))),
-        });
+        let ended = launch(&shell(line, Vec::new()), Stdio::null(), spec.check_timeout()).await;
+        found.check = Some(judge(ended.map(|ended| ended.map(|(status, _)| status)), spec.check_timeout()));
     }
     Some(found)
 }
@@ -129,6 +125,7 @@ fn outline(spec: &Spec, own: IpAddr, is_fit: bool) -> Outline {
     if let Some(tool) = tools.into_iter().find(|tool| !is_installed(tool)) {
         outline.found.fault.get_or_insert(format!("has no {tool}, which --hold needs"));
     }
+    outline.needs.extend(spec.care.more_dirs.iter().cloned().map(Need::Path));
     outline.needs.extend(spec.command.first().cloned().map(Need::Program));
     let mut user = Some(spec.user().to_owned());
     // systemd does not answer while it reloads itself, and that proves nothing.

@@ -170,10 +170,10 @@ impl Unit {
         Ok(())
     }
 
-    /// The command that starts the unit, and waits for the result.
-    pub(super) fn start_command(&self) -> tokio::process::Command {
+    /// The command that starts or stops the unit, and waits for the result.
+    pub(super) fn command(&self, verb: &str) -> tokio::process::Command {
         let mut command = tokio::process::Command::new("systemctl");
-        command.args(["start", "--", &self.name]);
+        command.args([verb, "--", &self.name]);
         command
     }
 

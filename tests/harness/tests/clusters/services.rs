@@ -379,3 +379,34 @@ fn moves_need_a_node_that_could_start() {
     on(&cluster, 2, "ha move job n2");
     refused(&cluster, 2, &words("ha move job n3"), "n3 has not taken it, so job runs on n2");
 }
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_administrator_tunes_and_repairs_a_service() {
+    let cluster = RealCluster::up(&Options::default());
+    let (dir, code) = (cluster.mount(1), |line: &str| cluster.pulsar(2, &words(line)).unwrap().code);
+    let diary = || sh(&dir, "touch diary; cat diary; rm diary").replace('\n', " ");
+    let script =
+        "trap 'echo reload >>diary' HUP; trap 'echo int >>diary; exit' USR1; echo $$ >pid; while :; do sleep 999 & wait; done";
+    sh(&dir, "mkdir log");
+    add(&cluster, &format!("job --on n1,n2 --dir {0} --dir {0}/log", dir.display()), "sh", script);
+    refused(&cluster, 2, &words("ha reload job"), "no command for a reload");
+    let lines = ["reload=kill -HUP $MAINPID", "stop=kill -USR1 $MAINPID", "before_start=echo $PULSAR_NODE >>diary"];
+    assert!(pulsar(&cluster, 2, &[&["ha", "set", "job"], &lines[..]].concat()).contains("without a restart"));
+    on(&cluster, 3, "ha reload job");
+    on(&cluster, 3, "ha move job");
+    assert_eq!((diary(), code("ha status -x")), ("reload int n2 ".into(), 0));
+
+    on(&cluster, 1, "ha maintenance job");
+    refused(&cluster, 1, &words("ha move job"), "maintenance");
+    sh(&dir, "kill -9 $(cat pid)");
+    soon("it has ended", || service(&cluster, 1, "job")["state"] == "waiting");
+    assert_eq!((diary(), code("ha status -x job")), (String::new(), 1));
+    on(&cluster, 1, "ha maintenance job --cancel");
+    assert_eq!(diary(), "n2 ");
+
+    on(&cluster, 1, "ha add other --on n2,n3 -- sleep 999");
+    assert!(on(&cluster, 1, "ha set other apart=job").ends_with("other runs on n3\n"));
+    on(&cluster, 1, "ha stop job");
+    assert_eq!(code("ha status -x job"), 3);
+}
