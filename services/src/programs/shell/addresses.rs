@@ -1,20 +1,20 @@
 //! Gives the machine the addresses of its services, as long as the keeper has a permit.
 //!
 //! Each address has a short lifetime, so the kernel drops it if the keeper stops renewing it. It is also deprecated from the start,
-//! so the machine's own connections never come from it.
+//! so the machine's connections to other addresses never come from it.
 
 use super::announce::{Interface, announce};
+use super::netlink::{self, Assigned, Card};
 use crate::reason::Reason;
-use crate::shell::{failed, printed_by};
+use crate::shell::failed;
 use crate::spec::Address;
 use cluster::Instant;
 use cluster::shell::clock::{BootClock, Clock};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Write};
+use std::io;
 use std::net::IpAddr;
-use std::process::{Command, Output, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,8 +37,15 @@ pub(super) struct Placed {
 }
 
 impl Placed {
-    fn words(&self) -> String {
-        format!("{}/{} dev {}", self.ip, bits(self.ip).1, self.interface.ifname)
+    fn remove(&self) {
+        let _ =
+            netlink::card_named(&self.interface.ifname).and_then(|card| netlink::remove_address(self.ip, card.interface.ifindex));
+    }
+
+    /// Returns the interface as it is now.
+    fn renew(&self) -> io::Result<Card> {
+        let card = netlink::card_named(&self.interface.ifname)?;
+        netlink::renew_address(self.ip, card.interface.ifindex, LIFETIME_S).map(|()| card)
     }
 }
 
@@ -50,70 +57,32 @@ fn bits(ip: IpAddr) -> (u128, u32) {
     }
 }
 
-/// Runs lines of commands through `ip`. It continues after a failed one.
-fn run_ip(lines: &str) -> io::Result<Output> {
-    let mut command = Command::new("ip");
-    command.args(["-json", "-force", "-batch", "-"]).env("PATH", super::launch::PATH);
-    let started = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-    let mut child = started.map_err(failed("cannot run 'ip' of the package iproute2"))?;
-    child.stdin.take().map(|mut input| input.write_all(lines.as_bytes())).transpose()?;
-    child.wait_with_output()
-}
-
-fn ip(lines: &str) -> io::Result<Vec<u8>> {
-    printed_by("'ip'", run_ip(lines)?)
-}
-
-/// Removes addresses, if the machine has them.
-pub(super) fn remove(addresses: &[Placed]) {
-    if !addresses.is_empty() {
-        let _ = ip(&String::from_iter(addresses.iter().map(|placed| format!("address delete {}\n", placed.words()))));
-    }
-}
-
-/// An interface with its addresses, as `ip` prints it.
-#[derive(Deserialize)]
-struct Card {
-    #[serde(flatten)]
-    interface: Interface,
-    #[serde(default)]
-    addr_info: Vec<Assigned>,
-    #[serde(default)]
-    flags: Vec<String>,
-}
-
-impl Card {
-    fn has_carrier(&self) -> bool {
-        self.flags.iter().any(|flag| flag == "LOWER_UP")
-    }
-}
-
-#[derive(Deserialize)]
-struct Assigned {
-    local: IpAddr,
-    prefixlen: u32,
-    valid_life_time: u32,
+/// Removes addresses for good. A client on this machine has such an address as its own too, so it could not reach the next owner,
+/// and would wait for many minutes. It gets an error instead.
+pub(super) fn give_up(addresses: &[Placed]) {
+    addresses.iter().for_each(Placed::remove);
+    addresses.iter().for_each(|placed| _ = netlink::abort_inner_connections(placed.ip));
 }
 
 impl Assigned {
     fn is_floating(&self) -> bool {
-        self.prefixlen == bits(self.local).1 && self.valid_life_time <= LIFETIME_S
+        self.prefix == bits(self.local).1 && self.lifetime <= LIFETIME_S
     }
 
     fn broadcasts_to(&self, ip: IpAddr) -> bool {
-        ip.is_ipv4() && self.prefixlen < 31 && self.covers(ip) && bits(ip).0.trailing_ones() >= 32 - self.prefixlen
+        ip.is_ipv4() && self.prefix < 31 && self.covers(ip) && bits(ip).0.trailing_ones() >= 32 - self.prefix
     }
 
     fn covers(&self, ip: IpAddr) -> bool {
         let ((own, length), (other, other_length)) = (bits(self.local), bits(ip));
-        length == other_length && (own ^ other).checked_shr(length.saturating_sub(self.prefixlen)).unwrap_or(0) == 0
+        length == other_length && (own ^ other).checked_shr(length.saturating_sub(self.prefix)).unwrap_or(0) == 0
     }
 }
 
 /// Chooses the interface for an address: the named one, or the one in its network, or the one with its route, or the node's own.
 fn choose<'a>(cards: &'a [Card], address: &Address, own: IpAddr, route: impl FnOnce() -> Option<String>) -> io::Result<&'a Card> {
     let fixed =
-        || cards.iter().flat_map(|card| card.addr_info.iter().map(move |has| (card, has))).filter(|(_, has)| !has.is_floating());
+        || cards.iter().flat_map(|card| card.addresses.iter().map(move |has| (card, has))).filter(|(_, has)| !has.is_floating());
     if let Some((card, _)) = fixed().find(|(_, has)| has.local == address.ip) {
         let why = format!("{} has it already; remove it from the machine's own settings", card.interface.ifname);
         return Err(io::Error::new(io::ErrorKind::AddrInUse, why));
@@ -122,7 +91,7 @@ fn choose<'a>(cards: &'a [Card], address: &Address, own: IpAddr, route: impl FnO
         return Err(io::Error::other("it is the broadcast address of its network"));
     }
     let named = |name: &str| cards.iter().find(|card| card.interface.ifname == name);
-    let around = |ip| fixed().filter(|(_, has)| has.covers(ip)).max_by_key(|(_, has)| has.prefixlen).map(|(card, _)| card);
+    let around = |ip| fixed().filter(|(_, has)| has.covers(ip)).max_by_key(|(_, has)| has.prefix).map(|(card, _)| card);
     let found = match &address.interface {
         Some(name) => named(name),
         // A cluster on one machine must not claim addresses in that machine's real network.
@@ -137,14 +106,14 @@ pub(super) fn place(addresses: &[Address], own: IpAddr) -> io::Result<Vec<Placed
     if addresses.is_empty() {
         return Ok(Vec::new());
     }
-    let cards: Vec<Card> = serde_json::from_slice(&ip("address show\n")?)?;
+    let cards = netlink::cards().map_err(failed("cannot list the interfaces"))?;
     let place = |address: &Address| {
         let route = || {
-            let routes: serde_json::Value = serde_json::from_slice(&ip(&format!("route get {}\n", address.ip)).ok()?).ok()?;
-            routes[0]["dev"].as_str().map(str::to_owned)
+            let index = netlink::route_to(address.ip)?;
+            cards.iter().find(|card| card.interface.ifindex == index).map(|card| card.interface.ifname.clone())
         };
         let card = choose(&cards, address, own, route).map_err(failed(format!("cannot add {address}")))?;
-        if !card.has_carrier() {
+        if !card.has_carrier {
             return Err(io::Error::other(format!("cannot add {address}: {} has no carrier", card.interface.ifname)));
         }
         Ok(Placed { ip: address.ip, interface: card.interface.clone() })
@@ -197,32 +166,24 @@ impl Addresses {
         let mut present = self.present.lock();
         let is_permitted = || self.clock.now() < *self.until.lock();
         let wanted = if is_permitted() { self.wanted.lock().clone() } else { BTreeSet::new() };
-        remove(&Vec::from_iter(present.keys().filter(|placed| !wanted.contains(*placed)).cloned()));
+        present.keys().filter(|placed| !wanted.contains(*placed)).for_each(Placed::remove);
         present.retain(|placed, _| wanted.contains(placed));
         self.misses.lock().retain(|placed, _| wanted.contains(placed));
-        if wanted.is_empty() {
-            return Ok(());
-        }
-        let line = |placed: &Placed| {
-            // Duplicate detection would keep the address unusable for a second.
-            let flag = if placed.ip.is_ipv6() { " nodad" } else { "" };
-            format!("address replace {} valid_lft {LIFETIME_S} preferred_lft 0{flag}\n", placed.words())
-        };
-        let looks = BTreeSet::from_iter(wanted.iter().map(|placed| format!("address show dev {}\n", placed.interface.ifname)));
-        let output = run_ip(&String::from_iter(wanted.iter().map(line).chain(looks)))?;
-        let lists = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Vec<Card>>();
-        let cards: Vec<Card> = lists.map_while(Result::ok).flatten().filter(Card::has_carrier).collect();
+        let mut result = Ok(());
         for placed in wanted {
-            let works = cards.iter().flat_map(|card| &card.addr_info).any(|has| has.local == placed.ip);
-            self.misses.lock().entry(placed.clone()).and_modify(|count| *count = if works { 0 } else { *count + 1 }).or_default();
+            let renewed = placed.renew().map_err(failed(format!("cannot add {} to {}", placed.ip, placed.interface.ifname)));
+            let working = renewed.as_ref().ok().filter(|card| card.has_carrier);
+            let missed = |count: &mut u32| *count = if working.is_some() { 0 } else { *count + 1 };
+            self.misses.lock().entry(placed.clone()).and_modify(missed).or_default();
             let renewals = present.entry(placed.clone()).or_default();
             if (*renewals < FIRST_ANNOUNCEMENTS || renewals.is_multiple_of(ANNOUNCE_EVERY)) && is_permitted() {
-                // The link may be down, and the next announcement follows soon.
-                let _ = announce(placed.ip, &placed.interface);
+                // The next announcement follows soon.
+                working.iter().for_each(|card| _ = announce(placed.ip, &card.interface));
             }
             *renewals = renewals.wrapping_add(1);
+            result = result.and(renewed.map(drop));
         }
-        printed_by("'ip'", output).map(drop)
+        result
     }
 }
 
@@ -232,9 +193,10 @@ mod tests {
 
     #[test]
     fn addresses_find_their_interface() {
-        let card = |name: &str, local: &str, prefixlen: u32, life: u32| {
-            let info = serde_json::json!([{ "local": local, "prefixlen": prefixlen, "valid_life_time": life }]);
-            serde_json::from_value(serde_json::json!({ "ifindex": 1, "ifname": name, "addr_info": info })).unwrap()
+        let card = |name: &str, local: &str, prefix: u32, lifetime: u32| Card {
+            interface: Interface::new(1, name.into(), &[]),
+            addresses: vec![Assigned { local: local.parse().unwrap(), prefix, lifetime }],
+            has_carrier: true,
         };
         let cards: [Card; 4] = [
             card("lo", "127.0.0.1", 8, 99),

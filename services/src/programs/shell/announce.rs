@@ -11,16 +11,20 @@ const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
 type Mac = [u8; 6];
 
-/// A network interface, with the keys of `ip -json`.
+/// A network interface, as the traces of a keeper store it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Interface {
-    ifindex: u32,
+    pub ifindex: u32,
     pub ifname: String,
     #[serde(default)]
     address: String,
 }
 
 impl Interface {
+    pub(super) fn new(ifindex: u32, ifname: String, mac: &[u8]) -> Interface {
+        Interface { ifindex, ifname, address: Vec::from_iter(mac.iter().map(|byte| format!("{byte:02x}"))).join(":") }
+    }
+
     /// Its Ethernet address. Loopback and tunnels have none, and no neighbours to tell.
     fn mac(&self) -> Option<Mac> {
         let bytes: Option<Vec<u8>> = self.address.split(':').map(|byte| u8::from_str_radix(byte, 16).ok()).collect();

@@ -10,6 +10,7 @@ mod announce;
 pub(crate) mod cgroup;
 pub(crate) mod launch;
 pub(crate) mod log;
+mod netlink;
 pub(crate) mod process;
 pub(crate) mod program;
 pub(crate) mod rehearse;

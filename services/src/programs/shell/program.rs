@@ -417,6 +417,7 @@ impl Program {
         if !placed.is_empty() || unit.is_some() {
             self.shared.addresses.want(&placed, false);
             let _ = self.shared.addresses.settle();
+            addresses::give_up(&placed);
             self.rules().iter().for_each(Rules::remove);
             let _ = self.shared.trace(|traces| {
                 traces.rules.retain(|other| Some(other) != self.rules().as_ref());

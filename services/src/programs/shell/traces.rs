@@ -55,7 +55,7 @@ impl Traces {
         self.units.iter().for_each(Unit::strike);
         // In another namespace, the same interface is somebody else's. The kernel then lets the addresses expire.
         if self.network == network() {
-            addresses::remove(&self.addresses);
+            addresses::give_up(&self.addresses);
         }
         let is_clear = self.units.iter().filter(|unit| !unit.clear()).count() == 0 && self.programs().is_empty();
         self.rules.iter().filter(|_| is_clear && self.network == network()).for_each(Rules::remove);

@@ -123,6 +123,18 @@ fn addresses_follow_their_service() {
         soon("the old program has ended", || !is_alive(&pid));
         assert_eq!(owner_after(&cluster, old, "echo", 0), (owner, term), "a service never moves back");
     }
+    // A client on the owner has the service's address at both ends of its connection.
+    let script = format!(
+        "import socket, subprocess
+server = socket.create_server(('::', 7001), family=socket.AF_INET6, dualstack_ipv6=True)
+clients = [socket.create_connection((ip, 7001), 5) for ip in ('10.77.0.80', '::ffff:10.77.0.80', 'fd00::80', '::1')]
+accepted = [server.accept()[0] for _ in clients]
+subprocess.run(['{}', 'dev', '--dir', '.', 'on', '1', 'ha', 'move', 'echo'], check=True, stdout=subprocess.DEVNULL)
+print(*(client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) != 0 for client in clients))",
+        cluster.program().display()
+    );
+    assert_eq!(inside(&cluster, owner, &format!("python3 -c \"{script}\"")), "True True True False\n");
+    (owner, _) = owner_after(&cluster, 1, "echo", term);
     on(&cluster, 1, "ha remove echo");
     assert_eq!(addresses(&cluster, owner), 0);
 }
