@@ -14,6 +14,7 @@ pub(super) const PACKAGED_UNIT: &str = "usr/lib/systemd/system/pulsard.service";
 const PROGRAM_FROM_BIN: &str = "../sbin/pulsar";
 const UNIT: &str = include_str!("../../../../packaging/pulsard.service");
 const ROTATION: &str = include_str!("../../../../packaging/logrotate");
+const NEEDRESTART: &str = include_str!("../../../../packaging/needrestart.conf");
 const EXAMPLE: &str = include_str!("../../../../packaging/pulsar.toml");
 
 /// The contents of an installed file.
@@ -24,6 +25,7 @@ pub(super) enum Contents {
     UserLink,
     Unit,
     Rotation,
+    Needrestart,
     Example,
     Completions(Shell),
     Manual(Box<Command>),
@@ -38,6 +40,7 @@ pub(super) fn all(packaged: bool) -> Vec<(String, Contents)> {
         ("usr/bin/pulsar".into(), Contents::UserLink),
         (if packaged { PACKAGED_UNIT } else { "etc/systemd/system/pulsard.service" }.into(), Contents::Unit),
         ("etc/logrotate.d/pulsarfs".into(), Contents::Rotation),
+        ("etc/needrestart/conf.d/pulsarfs.conf".into(), Contents::Needrestart),
         ("usr/share/doc/pulsarfs/pulsar.toml".into(), Contents::Example),
         ("usr/share/bash-completion/completions/pulsar".into(), Contents::Completions(Shell::Bash)),
         ("usr/share/zsh/vendor-completions/_pulsar".into(), Contents::Completions(Shell::Zsh)),
@@ -64,6 +67,7 @@ impl Contents {
             Contents::UserLink => "a link for all users",
             Contents::Unit => "the systemd unit",
             Contents::Rotation => "log rotation",
+            Contents::Needrestart => "a rule that keeps needrestart from stopping services",
             Contents::Example => "example settings",
             Contents::Completions(_) => "shell completions",
             Contents::Manual(_) => "a manual page",
@@ -95,6 +99,7 @@ impl Contents {
             Contents::UserLink => symlink(PROGRAM_FROM_BIN, path),
             Contents::Unit => fs::write(path, UNIT),
             Contents::Rotation => fs::write(path, ROTATION),
+            Contents::Needrestart => fs::write(path, NEEDRESTART),
             Contents::Example => fs::write(path, EXAMPLE),
             Contents::Completions(shell) => {
                 let mut script = Vec::new();
