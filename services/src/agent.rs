@@ -1,7 +1,7 @@
 //! A node's part in the services: it offers its means, follows the state, and takes the seats that fall to it.
 //!
 //! Invariants:
-//! - A node that allows no user, and has inherited no seat, runs no task here.
+//! - A node that allows no user, and has inherited neither a seat nor a guard, runs no task here.
 //! - When the node loses its locks, its keepers and their programs are killed before any call of theirs can continue.
 //! - No lock is taken or released while the daemon hands its locks to the next one.
 //!
@@ -36,6 +36,8 @@ use tokio::time::{sleep, timeout};
 const CHANGED: ObjectId = ObjectId::Task(u32::MAX - 2, 2);
 /// The notice that asks each node to bring its offer up to date.
 const OFFER: ObjectId = ObjectId::Task(u32::MAX - 2, 3);
+/// The notice that asks each node to guard the units of the newest catalog.
+const GUARD: ObjectId = ObjectId::Task(u32::MAX - 2, 8);
 /// How often the node looks at its own means.
 const TICK: Duration = Duration::from_millis(500);
 /// The node reads the state after this many ticks without a notice. The reads come from its cache.
@@ -79,6 +81,8 @@ pub(crate) enum Question {
     Rehearse(Vec<Service>),
     /// Bring the findings about these services in the offer up to date.
     RehearseAgain(Vec<Name>),
+    /// Send [`Machine::unfenceable`] for these units, under the same condition.
+    Unfenceable(Vec<String>),
 }
 
 /// The daemon's plans.
@@ -184,6 +188,7 @@ impl Services {
                 match object {
                     CHANGED => this.wake.notify_one(),
                     OFFER => this.renew_offer().await,
+                    GUARD => this.renew_guards().await,
                     _ => {}
                 }
             }))
@@ -198,12 +203,15 @@ impl Services {
                     Question::Survey(specs) if this.machine.means().allows(ROOT) => {
                         serde_json::to_value(this.machine.survey(specs, Default::default()).await).ok()
                     }
+                    Question::Unfenceable(units) if this.machine.means().allows(ROOT) => {
+                        serde_json::to_value(this.machine.unfenceable(units).await).ok()
+                    }
                     Question::Rehearse(drafts) => serde_json::to_value(this.rehearse_drafts(&drafts).await).ok(),
                     Question::RehearseAgain(names) if this.has_agent.load(Ordering::Relaxed) => {
                         this.rehearse_again(&names).await;
                         Some(true.into())
                     }
-                    Question::Survey(_) | Question::RehearseAgain(_) => None,
+                    Question::Survey(_) | Question::Unfenceable(_) | Question::RehearseAgain(_) => None,
                 }
             })
         }));
@@ -240,7 +248,7 @@ impl Services {
 
     /// Acts on a change of [`crate::Means::allowed`].
     pub fn follow_consent(self: &Arc<Self>) {
-        let is_needed = !self.machine.means().allowed.is_empty() || !self.seats.borrow().is_empty();
+        let is_needed = !self.machine.means().allowed.is_empty() || !self.seats.borrow().is_empty() || self.machine.has_guards();
         if is_needed && self.plans.borrow().has_resumed && !self.has_agent.swap(true, Ordering::Relaxed) {
             self.node.spawn(self.clone().act());
         }
@@ -348,6 +356,29 @@ impl Services {
         }
     }
 
+    /// Returns when all nodes guard the units of the newest catalog, and no others.
+    pub(crate) async fn gather_guards(&self) {
+        let notices = self.node.notices();
+        tokio::join!(notices.tell(GUARD), self.renew_guards());
+    }
+
+    async fn renew_guards(&self) {
+        let renewed = async { self.refresh().await.ok().and_then(|_| self.guard()) };
+        if self.has_agent.load(Ordering::Relaxed)
+            && let Ok(Some(guarded)) = timeout(OFFER_TIME_MAX, renewed).await
+        {
+            let _ = timeout(OFFER_TIME_MAX, guarded).await;
+        }
+    }
+
+    /// See [`Machine::guard`]. The borrow keeps an older state from overtaking a newer one.
+    fn guard(&self) -> Option<cluster::BoxFuture<'static, ()>> {
+        let world = self.world.borrow();
+        // A state from before the file system says nothing about its catalog.
+        let current = world.as_ref().filter(|world| store::exists(&world.config) == store::exists(&self.node.config()));
+        current.map(|world| self.machine.guard(world.guarded(self.node.cluster().local())))
+    }
+
     /// Writes this node's offer if it has changed. Returns whether it has.
     pub(crate) async fn offer(&self) -> Outcome<bool> {
         let mut offered = self.offered.lock().await;
@@ -375,6 +406,7 @@ impl Services {
             self.node.cluster().set_role(Role::Services, has_seats);
             if !has_state {
                 self.world.send_replace(Some(Arc::new(World { config: view.config.clone(), ..World::default() })));
+                drop(is_recovered(&view).then(|| self.guard()));
             } else if is_recovered(&view) {
                 let must_read = idle >= TICKS_MAX || !free.is_empty();
                 idle = if must_read { 0 } else { idle };
@@ -394,6 +426,7 @@ impl Services {
 
     async fn take_turn(self: &Arc<Self>, must_read: bool, free: &mut BTreeMap<(Name, Term), Instant>) -> Outcome<()> {
         let world = if must_read { Some(self.refresh().await) } else { None };
+        drop(self.guard());
         self.open_doors();
         self.renew_survey(SURVEY_AGE_MAX).await;
         world.iter().flatten().for_each(|world| self.judge_hooks(world));

@@ -1,7 +1,7 @@
 //! The file of `pulsar apply`: a section `[service.NAME]`, `[kv.NAME]` or `[troupe.NAME]` for each, with the options of its `add` as the keys.
 
 use crate::groups::catalog::SERVICES_MAX;
-use crate::spec::{Kind, Spec, StoreSpec, TroupeSpec};
+use crate::spec::{Fence, Kind, Spec, StoreSpec, TroupeSpec};
 use crate::{Name, spec};
 use node::report::size::Size;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ const SECTIONS: [(Kind, &str, &str); 3] = [
     (
         Kind::Service,
         "service",
-        "command, unit, ip, dir, check, with, after, on, user, env, start_time, stop_time, check_every, check_timeout, check_misses, before_start, stop, reload, apart, keep, hold",
+        "command, unit, ip, dir, check, with, after, on, user, env, start_time, stop_time, check_every, check_timeout, check_misses, before_start, stop, reload, apart, keep, hold, unfenced",
     ),
     (Kind::Store, "kv", "listen, partitions, max_memory, password_file, password_hash, on"),
     (
@@ -203,7 +203,8 @@ fn set(Entry { name, spec, .. }: &mut Entry, key: &str, value: &DeValue<'_>, rea
         ("keep", DeValue::Boolean(_)) => return Err("keep takes the time between two checkpoints, such as \"60s\"".into()),
         ("keep", _) => spec.keep = Some(spec::time(&one()?)?),
         ("hold", DeValue::Boolean(holds)) => spec.hold = *holds,
-        ("hold", _) => return Err("hold takes true or false, without quotes".into()),
+        ("unfenced", DeValue::Boolean(is_unfenced)) => spec.fence = Fence::waived_if(*is_unfenced),
+        ("hold" | "unfenced", _) => return Err(format!("{key} takes true or false, without quotes")),
         ("listen", _) => spec.listen = Some(spec::listen(&one()?)?),
         ("password_file" | "password_hash", _) if spec.password.is_some() => return Err("it can have only one password".into()),
         ("password_file", _) => spec.password = Some(spec::password(name, &read_file(&one()?)?)?),
@@ -290,6 +291,7 @@ pub(crate) fn write(name: &Name, spec: &Spec) -> String {
         ("on", list(&spec.on)),
         ("user", one(spec.user.as_deref())),
         ("env", (!env.is_empty()).then(|| format!("{{ {} }}", env.join(", ")))),
+        ("unfenced", (spec.fence == Fence::Waived).then(|| "true".into())),
         ("start_time", time(spec.start_time)),
         ("stop_time", time(spec.stop_time)),
         ("keep", time(spec.keep)),

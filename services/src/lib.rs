@@ -49,7 +49,7 @@ mod unknown;
 pub use agent::{Restarting, Services};
 pub use doors::Door;
 pub use groups::lock::has_seats;
-pub use machine::{Excerpt, Findings, Link, Machine, Means, Part, Rehearsal, Survey, Trial, UnitFault};
+pub use machine::{Excerpt, Findings, Guarded, Holes, Link, Machine, Means, Part, Rehearsal, Survey, Trial, UnitFault};
 pub use name::Name;
 pub use reason::Reason;
 pub use report::Overview;

@@ -3,7 +3,7 @@
 use crate::checkpoints::cell::Pipe;
 use crate::groups::catalog::Service;
 use crate::messages::{Directive, Edition, Mount, Report};
-use crate::spec::{ROOT, Spec};
+use crate::spec::{Fence, ROOT, Spec};
 use crate::{Door, Name, Services};
 use cluster::BoxFuture;
 use core::net::IpAddr;
@@ -35,6 +35,31 @@ pub struct Means {
     pub findings: BTreeMap<Name, Findings>,
     /// The services whose hook has ended here after another node had started them, each with its number of starts at that time.
     pub late_hooks: BTreeMap<Name, u64>,
+    /// The ways in which a service could run twice.
+    pub holes: Holes,
+}
+
+/// The services that a machine cannot keep from running twice, each with the reason.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Holes {
+    /// Their server is not in their control group.
+    pub unfenced: BTreeMap<Name, String>,
+    /// Anybody can start their unit.
+    pub unguarded: BTreeMap<Name, String>,
+}
+
+/// A unit that only a keeper may start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Guarded {
+    /// Its service.
+    pub service: Name,
+    /// Its name in the catalog.
+    pub unit: String,
+    /// Whether the service's `on` selects this node.
+    pub is_selected: bool,
+    /// The service's fence.
+    pub fence: Fence,
 }
 
 impl Means {
@@ -181,6 +206,21 @@ pub trait Machine: Send + Sync {
     /// Tries a start without its effects. `None` if the machine cannot tell, because a step hangs.
     fn rehearse(&self, _rehearsal: Rehearsal) -> BoxFuture<'_, Option<Findings>> {
         Box::pin(std::future::ready(None))
+    }
+
+    /// Begins to guard these units and no others, and to look for [`Holes`]. The future only waits for the result.
+    fn guard(&self, _units: Vec<Guarded>) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
+    /// Whether it guards any unit.
+    fn has_guards(&self) -> bool {
+        false
+    }
+
+    /// Finds the units that no keeper could fence, each with the reason.
+    fn unfenceable(&self, _units: Vec<String>) -> BoxFuture<'_, BTreeMap<String, String>> {
+        Box::pin(std::future::ready(BTreeMap::new()))
     }
 
     /// Listens at these doors, and at no others. Returns the error of each. A later call tries again.

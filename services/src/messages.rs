@@ -54,6 +54,9 @@ pub struct Mount {
     /// All mount points of the file system on this node; empty while the daemon does not know them yet.
     #[serde(default)]
     pub all: Vec<String>,
+    /// Whether this node allows root, so that the mount may cover any place.
+    #[serde(default)]
+    pub is_trusted: bool,
 }
 
 /// A service of the seat.

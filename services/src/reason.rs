@@ -77,6 +77,7 @@ reasons! {
         NoKeeper = "has no keeper: ",
         CannotStart = "cannot start: ",
         CannotRunBeside = "cannot run beside ",
+        Escaped = "has left its control group: ",
         Late = "was not ready within ",
         Failed = "has failed: ",
         FailedChecks = "has failed ",

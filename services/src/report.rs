@@ -4,8 +4,10 @@
 use crate::groups::catalog::Service;
 use crate::groups::world::World;
 use crate::kind::SeatKind;
+use crate::programs::fence::UNFENCED;
+use crate::spec::Fence;
 use crate::store::FS_NAME;
-use node::report::status::{Level, Problem, ServiceStatus, Status, node_name};
+use node::report::status::{Level, Problem, ServiceState, ServiceStatus, Status, node_name};
 
 /// The services of a cluster, and their problems.
 #[derive(Clone, Debug, Default)]
@@ -53,10 +55,18 @@ impl World {
         // The parts of a store mostly share their problem.
         let own = self.catalog.parts(&whole.name).filter_map(|part| self.problem(part));
         let worst = own.min_by_key(|problem| std::cmp::Reverse(problem.level));
-        [worst, self.deafness(whole), self.stray(whole), self.taken_address(whole), self.late_hook(whole)]
-            .into_iter()
-            .flatten()
-            .collect()
+        [
+            worst,
+            self.deafness(whole),
+            self.stray(whole),
+            self.unguarded(whole),
+            self.unfenced(whole),
+            self.taken_address(whole),
+            self.late_hook(whole),
+        ]
+        .into_iter()
+        .flatten()
+        .collect()
     }
 
     /// The status of a service with all its parts.
@@ -70,6 +80,9 @@ impl World {
         if let Some(faults) = Some(self.listeners(whole).faults).filter(|faults| !faults.is_empty() && summary.reason.is_empty())
         {
             summary.reason = format!("runs, but {}", faults.join(", "));
+        }
+        if whole.spec.fence == Fence::Waived && summary.state == ServiceState::Running && summary.reason.is_empty() {
+            summary.reason = UNFENCED.into();
         }
         summary
     }
@@ -94,7 +107,7 @@ mod tests {
     use crate::groups::catalog::Term;
     use crate::groups::place::tests::world;
     use crate::groups::world::Record;
-    use crate::messages::{Condition, ServiceState};
+    use crate::messages::Condition;
     use crate::{Name, Trial, UnitFault};
     use cluster::{Incarnation, NodeId};
 

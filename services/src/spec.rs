@@ -87,6 +87,30 @@ impl fmt::Display for Address {
     }
 }
 
+/// How far Pulsar trusts that a service's processes stay in their control group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Fence {
+    /// The service is older than the checks, so `status` only warns. A daemon replaces this value in a new description.
+    #[default]
+    Unchecked,
+    /// The service fails if a process leaves, or if none is left.
+    Checked,
+    /// The administrator accepts that the service may run beside its successor.
+    Waived,
+}
+
+impl Fence {
+    /// The value for the option `unfenced`.
+    pub fn waived_if(is_unfenced: bool) -> Fence {
+        if is_unfenced { Fence::Waived } else { Fence::Unchecked }
+    }
+
+    fn is_unchecked(&self) -> bool {
+        *self == Fence::Unchecked
+    }
+}
+
 /// The options of an `add`, or the keys of a section in the file of `pulsar apply`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -122,6 +146,9 @@ pub struct Spec {
     /// The options that nodes and keepers of the first version do not know.
     #[serde(flatten)]
     pub care: Care,
+    /// Whether its processes must stay in their control group.
+    #[serde(skip_serializing_if = "Fence::is_unchecked")]
+    pub fence: Fence,
     /// Makes it a store, which has no program.
     pub store: Option<StoreSpec>,
     /// Makes it a troupe.
@@ -244,6 +271,7 @@ impl Spec {
             ("env", true, self.env == other.env),
             ("keep", true, self.keep == other.keep),
             ("hold", true, self.hold == other.hold),
+            ("unfenced", false, (self.fence == Fence::Waived) == (other.fence == Fence::Waived)),
             ("check", false, self.check == other.check),
             ("check_every", false, self.care.check_every == other.care.check_every),
             ("check_timeout", false, self.care.check_timeout == other.care.check_timeout),
@@ -297,6 +325,9 @@ impl Spec {
                 if self.hold { "hold" } else { "keep" },
                 "checkpoints need a command; they cannot keep a unit",
             ));
+        }
+        if self.fence == Fence::Waived && (self.is_kept() || !self.has_program()) {
+            return Err(Mistake::new("unfenced", "--unfenced needs a command or a unit, and no checkpoints"));
         }
         if self.hold && self.ip.is_empty() {
             return Err(Mistake::new("hold", "--hold needs an address; give the service one with --ip"));

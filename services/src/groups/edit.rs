@@ -101,6 +101,9 @@ impl Services {
                 Err(mistake) => return Err(refuse(file.as_deref(), &entry.name, Some(&entry), &mistake)),
             }
         }
+        if let Err((at, mistake)) = self.check_fences(&world, &mut located).await {
+            return Err(refuse(file.as_deref(), &located[at].0.name, Some(&located[at].0), &mistake));
+        }
         if let Some((entry, mistake)) = self.find_stray_unit(&world, &located).await {
             return Err(refuse(file.as_deref(), &entry.name, Some(entry), &mistake));
         }
@@ -245,6 +248,10 @@ impl Services {
         }
         Box::pin(self.carry_terms(&world.catalog, &mut next)).await?;
         self.publish(&next, life).await?;
+        let units = |catalog: &Catalog| BTreeSet::from_iter(catalog.services.iter().filter_map(|own| own.spec.unit.clone()));
+        if units(&world.catalog) != units(&next) {
+            Box::pin(self.gather_guards()).await;
+        }
         // The next change tries again.
         if let Err(error) = self.sweep(&next).await {
             note(answers, format!("warning: {error}")).await;

@@ -7,7 +7,7 @@ use super::catalog::{Home, Service};
 use super::world::{Offer, World};
 use crate::kind::SeatKind;
 use crate::messages::{Mount, ServiceState};
-use crate::spec::Spec;
+use crate::spec::{ROOT, Spec};
 use crate::{Means, Name, Trial, UnitFault};
 use cluster::NodeId;
 use node::report::status::node_name;
@@ -163,7 +163,7 @@ impl World {
         match places.max_by_key(|dir| **dir == home.mount) {
             None => Err(Lack::Mount(fs.name.clone())),
             Some(dir) if *dir != home.mount && service.spec.unit.is_some() => Err(Lack::SameMount(fs.name.clone())),
-            Some(dir) => Ok(Mount { here: dir.clone(), expected: home.mount.clone(), all }),
+            Some(dir) => Ok(Mount { here: dir.clone(), expected: home.mount.clone(), all, is_trusted: means.allows(ROOT) }),
         }
     }
 

@@ -3,6 +3,7 @@
 use crate::groups::catalog::Service;
 use crate::groups::world::World;
 use crate::messages::ServiceState;
+use crate::spec::Fence;
 use node::report::status::{Level, Problem, ServiceStatus, node_name};
 
 /// A restart and a move explain this many failures. A service with more is failing, even while it runs.
@@ -75,7 +76,13 @@ impl World {
     pub(crate) fn stray(&self, service: &Service) -> Option<Problem> {
         let (unit, node) = (service.spec.unit.as_ref()?, self.stray_node(service)?);
         let what = format!("node {node} runs the unit of service {} by itself, so two servers may share its files", service.name);
-        let action = format!("run 'systemctl disable --now {unit}' on {node}, and check the files");
+        let action = if service.spec.fence == Fence::Waived {
+            format!("run 'pulsar ha stop {}', then 'systemctl disable --now {unit}' on {node}, and check the files", service.name)
+        } else {
+            format!(
+                "do not stop it in order, which would write to those files; if it still runs in a minute, run 'systemctl kill --signal=KILL {unit}' on {node}"
+            )
+        };
         Some(Problem { code: "unit_not_managed".into(), level: Level::Bad, what, action })
     }
 }

@@ -8,6 +8,7 @@ mod survey;
 pub(crate) mod wire;
 
 pub use crate::programs::shell::cgroup::Cgroup;
+pub use crate::programs::shell::guard::{guards, remove_guard};
 pub use crate::programs::shell::traces::Keepers;
 pub use crate::programs::shell::unit::{Properties, has_systemd, systemctl};
 pub use crate::troupes::shell::call_from_member;
@@ -15,13 +16,14 @@ pub use listeners::{Listeners, Paused};
 
 use crate::checkpoints::cell::Pipe;
 use crate::messages::Directive;
+use crate::programs::shell::guard::Guards;
 use crate::programs::shell::{cgroup, launch, log, process, program, unit};
-use crate::spec::Spec;
-use crate::{Door, Excerpt, Findings, Link, Machine, Means, Name, Part, Rehearsal, Services, Survey};
+use crate::spec::{ROOT, Spec};
+use crate::{Door, Excerpt, Findings, Guarded, Link, Machine, Means, Name, Part, Rehearsal, Services, Survey};
 use cluster::{BoxFuture, Cluster};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io;
 use std::net::IpAddr;
@@ -101,6 +103,7 @@ pub struct Linux {
     mounts: ListMounts,
     /// All means except the mounts.
     means: Mutex<Means>,
+    guards: Arc<Guards>,
     /// Its listeners.
     pub listeners: Listeners,
 }
@@ -108,7 +111,7 @@ pub struct Linux {
 impl Linux {
     /// A machine that allows no user yet.
     pub fn new(site: Site, cluster: Arc<dyn Cluster>, mounts: ListMounts) -> Linux {
-        Linux { site, cluster, mounts, means: Mutex::default(), listeners: Listeners::new() }
+        Linux { guards: Guards::new(site.clone()), site, cluster, mounts, means: Mutex::default(), listeners: Listeners::new() }
     }
 
     /// Sets the users as whom this machine runs programs.
@@ -162,7 +165,7 @@ impl Linux {
 impl Machine for Linux {
     fn means(&self) -> Means {
         let (mounts, awaits_mounts) = (self.mounts)();
-        Means { mounts, awaits_mounts, ..self.means.lock().clone() }
+        Means { mounts, awaits_mounts, holes: self.guards.holes(), ..self.means.lock().clone() }
     }
 
     fn survey(&self, specs: Vec<Spec>, libraries: BTreeSet<String>) -> BoxFuture<'_, Survey> {
@@ -174,6 +177,18 @@ impl Machine for Linux {
 
     fn rehearse(&self, rehearsal: Rehearsal) -> BoxFuture<'_, Option<Findings>> {
         Box::pin(crate::programs::shell::rehearse::run(&self.site, rehearsal))
+    }
+
+    fn guard(&self, units: Vec<Guarded>) -> BoxFuture<'static, ()> {
+        self.guards.want((units, self.means.lock().allows(ROOT)))
+    }
+
+    fn has_guards(&self) -> bool {
+        self.guards.exist()
+    }
+
+    fn unfenceable(&self, units: Vec<String>) -> BoxFuture<'_, BTreeMap<String, String>> {
+        Box::pin(async move { spawn_blocking(move || unit::unfenceable(units)).await.unwrap_or_default() })
     }
 
     fn listen(&self, doors: &[Door], services: &Arc<Services>) -> Vec<Option<String>> {

@@ -150,6 +150,9 @@ pub(super) struct AddArgs {
     /// Let no packet leave its addresses before a checkpoint. Its connections then continue too
     #[arg(long)]
     hold: bool,
+    /// Accept a server outside its control group, such as Docker's or the kernel's. After a fault, it may change files and answer clients beside its successor
+    #[arg(long)]
+    unfenced: bool,
     /// Run this systemd unit. It must not start at boot
     #[arg(long, conflicts_with = "command")]
     unit: Option<String>,
@@ -224,8 +227,25 @@ fn pair(text: &str) -> Result<(String, String), String> {
 
 impl AddArgs {
     fn order(self) -> Outcome<Order> {
-        let AddArgs { name, care, ip, dir, check, with, after, on, user, env, start_time, stop_time, keep, hold, unit, command } =
-            self;
+        let AddArgs {
+            name,
+            care,
+            ip,
+            dir,
+            check,
+            with,
+            after,
+            on,
+            user,
+            env,
+            start_time,
+            stop_time,
+            keep,
+            hold,
+            unfenced,
+            unit,
+            command,
+        } = self;
         let mut dirs = dir.iter().map(|dir| resolve(dir)).collect::<Outcome<Vec<_>>>()?.into_iter();
         let (dir, on) = (dirs.next(), on.iter().map(|selector| selector.trim().into()).collect());
         let env = env.into_iter().collect();
@@ -245,26 +265,11 @@ impl AddArgs {
             stop_time,
             keep,
             hold,
+            fence: spec::Fence::waived_if(unfenced),
             ..Spec::default()
         };
         let spec = spec.complete().map_err(|mistake| Failure::new(format!("service {name}: {}", mistake.text)))?;
-        warn_of_container(&name, &spec);
         Ok(Order::Add(name, spec.into()))
-    }
-}
-
-/// Whether a command starts a container outside its own control group.
-fn leaves_its_group(command: &[String]) -> bool {
-    let words: Vec<&str> = command.iter().flat_map(|word| word.split([' ', '/', '='])).collect();
-    let runs = |program| words.iter().skip_while(|word| **word != program).any(|word| ["run", "start", "up"].contains(word));
-    runs("docker") || runs("podman") && !words.windows(2).any(|pair| pair == ["--cgroups", "split"])
-}
-
-fn warn_of_container(name: &Name, spec: &Spec) {
-    if leaves_its_group(&spec.command) {
-        eprintln!(
-            "warning: Pulsar cannot stop the container of {name}, so it may write beside its successor; use 'podman run --cgroups=split'"
-        );
     }
 }
 
@@ -421,7 +426,6 @@ pub(super) fn apply(place: &Place, args: &ApplyArgs) -> Outcome<u8> {
     let beside = |name: &str| read_password(&path.parent().unwrap_or(Path::new("")).join(name));
     let entries = language::read_with(&bytes, &beside)
         .map_err(|(line, why)| Failure::new(format!("{file}, line {line}: {why}; nothing was changed")))?;
-    entries.iter().for_each(|entry| warn_of_container(&entry.name, &entry.spec));
     let mut omitted = if args.prune && !args.dry_run { all_items(place)? } else { Vec::new() };
     omitted.retain(|item| entries.iter().all(|entry| entry.name.as_str() != item.name));
     let services = Vec::from_iter(omitted.iter().filter(|item| item.kind == Kind::Service).map(|item| item.name.as_str()));
@@ -436,16 +440,4 @@ pub(super) fn apply(place: &Place, args: &ApplyArgs) -> Outcome<u8> {
         deletes.extend(item.name.parse::<Name>());
     }
     carry_out(place, Order::Apply { file, entries, dry_run: args.dry_run, prune: args.prune, deletes })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn containers_outside_the_group_are_seen() {
-        let leaves = |line: &str| leaves_its_group(&Vec::from_iter(line.split(',').map(String::from)));
-        assert!(leaves("podman,run,image") && leaves("sh,-c,exec /bin/docker run image") && leaves("docker,compose,up"));
-        assert!(!leaves("podman,run,--cgroups=split,image") && !leaves("cargo,run"));
-    }
 }

@@ -226,6 +226,11 @@ impl Dev {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
             removed => removed.context(|| format!("cannot remove {}", path.display())),
         };
+        let nodes = dev.all().filter_map(|node| dev.settings(node).ok());
+        for guard in nodes.flat_map(|settings| services::shell::guards(Path::new("/"), Some(&settings.state_dir))) {
+            remove(guard, |path| services::shell::remove_guard(&path))?;
+            let _ = services::shell::systemctl(&["daemon-reload"]);
+        }
         dev.all().try_for_each(|node| remove(dev.mount_dir(node), std::fs::remove_dir))?;
         remove(dev.dir.join("state"), std::fs::remove_dir_all)?;
         remove(dev.dir.join(RECORD), std::fs::remove_file)?;

@@ -160,7 +160,7 @@ fn programs_restart_when_their_mount_vanishes() {
     let mut bench = Bench::new(&["a"], None);
     let mut with_mounts = |all: &[&str]| {
         let (here, all) = (all.last().copied().unwrap_or("/b").into(), all.iter().map(|dir| (*dir).into()).collect());
-        bench.members[0].mount = Some(Mount { here, expected: "/a".into(), all });
+        bench.members[0].mount = Some(Mount { here, expected: "/a".into(), all, is_trusted: true });
         bench.pass(2)
     };
     assert_eq!([&["/a"][..], &["/a", "/b"], &[], &["/b"]].map(&mut with_mounts), ["Thaw +a", "", "", "-a +a"]);

@@ -73,15 +73,26 @@ impl Cgroup {
 
     /// Sends a signal to all processes in this group and below it.
     pub(super) fn signal(&self, signal: Signal) {
-        let text = std::fs::read_to_string(self.0.join("cgroup.procs")).unwrap_or_default();
-        // A process of another namespace shows as 0, which would mean this process's own group.
-        for pid in text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 0) {
-            let _ = kill(Pid::from_raw(pid), signal);
-        }
-        self.children().for_each(|child| child.signal(signal));
+        self.processes().into_iter().for_each(|pid| _ = kill(Pid::from_raw(pid.cast_signed()), signal));
     }
 
-    fn children(&self) -> impl Iterator<Item = Cgroup> + use<> {
+    /// The processes in this group and below it.
+    pub(super) fn processes(&self) -> Vec<u32> {
+        let text = std::fs::read_to_string(self.0.join("cgroup.procs")).unwrap_or_default();
+        // A process of another namespace shows as 0, and a signal would take that for this process's own group.
+        let own = text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 0);
+        own.chain(self.children().flat_map(|child| child.processes())).collect()
+    }
+
+    pub(super) fn name(&self) -> Option<&str> {
+        self.0.file_name()?.to_str()
+    }
+
+    pub(super) fn exists(&self) -> bool {
+        self.0.is_dir()
+    }
+
+    pub(super) fn children(&self) -> impl Iterator<Item = Cgroup> + use<> {
         let entries = std::fs::read_dir(&self.0).into_iter().flatten().flatten();
         entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| Cgroup(entry.path()))
     }

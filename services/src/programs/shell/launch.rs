@@ -3,7 +3,9 @@
 //! Any step here can wait for a mount, so the keeper takes none of them itself. The keeper puts this process into its control group
 //! first, and then sends the plan on standard input. That is a socket, and carries the reason back if a step fails.
 //!
-//! Invariant: a reason names no path, because all users can read it in `pulsar status`.
+//! Invariants:
+//! - A reason names no path, because all users can read it in `pulsar status`.
+//! - Another node chooses the place of the mount, and its files. Without consent for root, no step as root depends on either.
 
 use crate::checkpoints::shell as cell;
 use crate::checkpoints::shell::Role;
@@ -14,7 +16,7 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
 use nix::sys::stat::{Mode, SFlag, fstat, umask};
-use nix::unistd::{User, fchown, initgroups, setgid, setsid, setuid};
+use nix::unistd::{Uid, User, fchown, initgroups, setgid, setsid, setuid};
 use rustix::fs::CWD;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use serde::{Deserialize, Serialize};
@@ -49,6 +51,9 @@ pub(crate) struct Plan {
     /// The role of the cell that runs the program, if it has one.
     #[serde(default)]
     pub cell: Option<Role>,
+    /// See `descendants`.
+    #[serde(default)]
+    pub slack_ns: Option<u32>,
 }
 
 /// Returns only if the program cannot start.
@@ -63,7 +68,8 @@ pub(crate) fn main() -> io::Result<()> {
 pub(crate) fn inside() -> io::Result<()> {
     setsid()?;
     // After a restore, the program's first parent is CRIU, whose end must not kill it.
-    let Err(error) = become_program(&cell::plan()?, Stdio::inherit(), None);
+    let plan = cell::plan()?;
+    let Err(error) = become_program(&plan, &join_groups(&plan.user)?, Stdio::inherit(), None);
     Err(error)
 }
 
@@ -74,21 +80,28 @@ fn run(plan: &Plan) -> io::Result<Infallible> {
     let _ = rustix::process::configure_io_flusher_behavior(false);
     let _ = std::fs::write("/proc/self/oom_score_adj", "0");
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
-    for place in plan.mount.iter().chain(&plan.more_mounts) {
-        require_mounted(&place.here)?;
-        bind(place).map_err(failed("cannot put the mount in its expected place"))?;
-    }
-    if plan.cell.is_some() {
-        return Err(cell::command(cell::NAME, plan)?.exec());
-    }
+    plan.slack_ns.iter().try_for_each(|slack| prctl::set_timerslack((*slack).into()))?;
+    // The mount may cover `/etc`. A cell stays root, and looks its user up itself.
+    let user = plan.cell.is_none().then(|| join_groups(&plan.user)).transpose()?;
+    let places = plan.mount.iter().chain(&plan.more_mounts);
+    places.clone().try_for_each(|place| require_mounted(&place.here))?;
+    let moved = Vec::from_iter(places.filter(|place| place.here != place.expected));
+    bind(&moved, user.is_none()).map_err(failed("cannot put the mount in its expected place"))?;
+    let Some(user) = user else { return Err(cell::command(cell::NAME, plan)?.exec()) };
     // The program must not outlive a keeper that dies together with its daemon.
-    become_program(plan, Stdio::null(), Some(Signal::SIGKILL))
+    become_program(plan, &user, Stdio::null(), Some(Signal::SIGKILL))
+}
+
+/// Looks a user up, and gives this process its groups.
+fn join_groups(name: &str) -> io::Result<User> {
+    let user = User::from_name(name)?.ok_or_else(|| io::Error::other(format!("this node has no user {name}")))?;
+    let joined = initgroups(&CString::new(name)?, user.gid).map_err(io::Error::from);
+    joined.map(|()| user).map_err(failed(format!("cannot become user {name}")))
 }
 
 /// `orphaned` is the signal that the program gets at its parent's death.
-fn become_program(plan: &Plan, input: Stdio, orphaned: Option<Signal>) -> io::Result<Infallible> {
-    let user = User::from_name(&plan.user)?.ok_or_else(|| io::Error::other(format!("this node has no user {}", plan.user)))?;
-    become_user(&user).map_err(failed(format!("cannot become user {}", plan.user)))?;
+fn become_program(plan: &Plan, user: &User, input: Stdio, orphaned: Option<Signal>) -> io::Result<Infallible> {
+    become_user(user).map_err(failed(format!("cannot become user {}", plan.user)))?;
     // A change of the user resets this.
     prctl::set_pdeathsig(orphaned)?;
     let dir = plan.dir.as_deref().unwrap_or("/");
@@ -110,39 +123,63 @@ pub(super) fn require_mounted(dir: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Shows this node's mount in the place that the service expects, to this process and its children only.
-fn bind(Mount { here, expected, .. }: &Mount) -> io::Result<()> {
+fn is_mount_of_pulsar(dir: &str) -> bool {
+    linux::mounts::all().is_ok_and(|all| all.iter().any(|mount| mount.is_pulsar() && mount.dir == Path::new(dir)))
+}
+
+/// Whether a mount may appear in a place without consent for root. A process that `stays_root` would load libraries from there, so
+/// it needs a place that this machine has given to Pulsar. Any other one needs only a directory that exists.
+fn is_harmless_place(dir: &str, stays_root: bool) -> bool {
+    is_mount_of_pulsar(dir) || !stays_root && Path::new(dir).is_dir()
+}
+
+/// Shows this node's mounts in the places that the service expects, to this process and its children only. Each step ends for all
+/// of them before the next one, because the first mount could redirect the paths of the others.
+fn bind(places: &[&Mount], stays_root: bool) -> io::Result<()> {
     const NOTHING: Option<&str> = None;
-    if here == expected {
+    if places.is_empty() {
         return Ok(());
+    }
+    if !places.iter().all(|place| place.is_trusted || is_harmless_place(&place.expected, stays_root)) {
+        return Err(io::Error::other("mount the file system there, or allow root on this node"));
     }
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(NOTHING, "/", NOTHING, MsFlags::MS_REC | MsFlags::MS_SLAVE, NOTHING)?;
     // The copy comes first, because a link can lead from that place to this very mount.
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
-    let copy = open_tree(CWD, &**here, flags)?;
+    let copies = places.iter().map(|place| open_tree(CWD, &*place.here, flags)).collect::<Result<Vec<_>, _>>()?;
     // On one machine, that place holds the mount of another node. While that node is frozen, a look at it would wait. So would a
     // mount on top of it, if a program there holds the directory's lock.
-    let _ = umount2(&**expected, MntFlags::MNT_DETACH);
-    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS;
-    let bind = || move_mount(&copy, "", CWD, &**expected, flags);
-    match bind() {
-        Err(rustix::io::Errno::NOENT) => std::fs::create_dir_all(expected).and_then(|()| Ok(bind()?)),
-        bound => Ok(bound?),
+    for place in places.iter().filter(|place| place.is_trusted || is_mount_of_pulsar(&place.expected)) {
+        let _ = umount2(&*place.expected, MntFlags::MNT_DETACH);
     }
+    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS;
+    for (place, copy) in places.iter().zip(&copies) {
+        let bind = || move_mount(copy, "", CWD, &*place.expected, flags);
+        match bind() {
+            Err(rustix::io::Errno::NOENT) if place.is_trusted => {
+                std::fs::create_dir_all(&place.expected).and_then(|()| Ok(bind()?))?
+            }
+            bound => bound?,
+        }
+    }
+    Ok(())
 }
 
 /// Many servers open /dev/stderr, which needs the rights to the pipe behind it.
 pub(crate) fn lend_stderr(user: &str) -> io::Result<()> {
+    lend_stderr_to(User::from_name(user)?.map(|user| user.uid))
+}
+
+fn lend_stderr_to(user: Option<Uid>) -> io::Result<()> {
     if SFlag::from_bits_truncate(fstat(io::stderr())?.st_mode) == SFlag::S_IFIFO {
-        fchown(io::stderr(), User::from_name(user)?.map(|user| user.uid), None)?;
+        fchown(io::stderr(), user, None)?;
     }
     Ok(())
 }
 
 fn become_user(user: &User) -> io::Result<()> {
-    lend_stderr(&user.name)?;
-    initgroups(&CString::new(&*user.name)?, user.gid)?;
+    lend_stderr_to(Some(user.uid))?;
     setgid(user.gid)?;
     setuid(user.uid)?;
     if !user.uid.is_root() {

@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io::{self, PipeWriter, Read, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
 
 /// A log of this size becomes the older half.
 const BYTES_MAX: u64 = 4 << 20;
@@ -31,7 +32,13 @@ pub(super) fn open(path: PathBuf) -> io::Result<PipeWriter> {
     Ok(writer)
 }
 
-fn append(path: &Path, bytes: &[u8]) -> io::Result<()> {
+/// A line of Pulsar's own.
+pub(super) fn note(text: &str) -> String {
+    let now = UNIX_EPOCH + Duration::from_secs(cluster::shell::clock::unix_seconds());
+    format!("{} pulsar: {text}\n", humantime::format_rfc3339_seconds(now))
+}
+
+pub(super) fn append(path: &Path, bytes: &[u8]) -> io::Result<()> {
     if path.metadata().is_ok_and(|file| file.len() >= BYTES_MAX) {
         std::fs::rename(path, path.with_extension("log.1"))?;
     }

@@ -3,11 +3,14 @@
 //! - `process` is the keeper's main loop, and `program` runs one service in it.
 //! - `cgroup`, `unit` and `addresses` are its means, and `launch` is the last step before a program.
 //! - `rehearse` tries the steps of a start in the daemon, without their effects.
+//! - `descendants` finds the processes that have left their control group, and `guard` lets no unit run without a keeper.
 //! - `traces` finds and removes what a keeper has left, also without a daemon.
 
 mod addresses;
 mod announce;
 pub(crate) mod cgroup;
+mod descendants;
+pub(crate) mod guard;
 pub(crate) mod launch;
 pub(crate) mod log;
 mod netlink;

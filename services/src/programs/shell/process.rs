@@ -64,12 +64,13 @@ impl Shared {
         self.addresses.permit(cluster::Instant(0));
         let traces = self.traces.lock().clone();
         traces.programs().kill();
-        traces.units.iter().for_each(super::unit::Unit::strike);
+        traces.strike_outside();
         let _ = self.addresses.settle();
         for _ in 0..ABORT_TICKS {
             if traces.clear_programs() {
-                // The administrator may start a unit by hand now, and the next daemon must leave that alone.
-                return self.trace(|traces| (traces.units, traces.addresses, traces.rules) = Default::default());
+                // Another keeper may start a unit now, and the next daemon must leave that alone.
+                return self
+                    .trace(|traces| (traces.units, traces.addresses, traces.rules, traces.descendants) = Default::default());
             }
             std::thread::sleep(TICK);
         }

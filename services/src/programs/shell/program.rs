@@ -2,6 +2,7 @@
 
 use super::addresses::Placed;
 use super::cgroup::Cgroup;
+use super::descendants::Descendants;
 use super::launch::Plan;
 use super::process::Shared;
 use super::unit::{Activity, Unit};
@@ -9,11 +10,12 @@ use super::{addresses, launch, log, unit};
 use crate::checkpoints::shell::{Address, Role, Rules};
 use crate::kind::SeatKind;
 use crate::messages::{Edition, Member, Term};
+use crate::programs::fence::WAIVER;
 use crate::programs::keeper::Input;
 use crate::programs::logs::start_note;
 use crate::reason::Reason;
 use crate::shell::OWN_PROGRAM;
-use crate::spec::TIME_MAX;
+use crate::spec::{Fence, TIME_MAX};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use parking_lot::Mutex;
@@ -23,7 +25,8 @@ use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
@@ -35,6 +38,10 @@ use tokio::time::{sleep, timeout};
 const UNIT_LOOK: Duration = Duration::from_secs(1);
 /// The first and the longest pause between two looks at a service that ends.
 const END_LOOK: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
+/// The same for the looks for processes outside its control group.
+const ESCAPE_LOOK: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// Each such look reads a file of every process. So the pause on a large machine grows by this much for each.
+const ESCAPE_LOOK_EACH: Duration = Duration::from_millis(2);
 /// How long a line may wait for the log's disk.
 const NOTE_TIME_MAX: Duration = Duration::from_millis(200);
 
@@ -84,6 +91,9 @@ struct Program {
     taken: Mutex<(Vec<Placed>, Option<Unit>)>,
     /// The first process of its command, while that runs.
     main: Mutex<Option<u32>>,
+    /// The same for its processes, with the file that reserves their value.
+    descendants: Mutex<Option<(Descendants, std::fs::File)>>,
+    has_passed_check: AtomicBool,
     /// Copies the output of a unit.
     journal: Mutex<Option<Child>>,
     /// The socket to the program's cell.
@@ -103,6 +113,8 @@ pub(super) async fn run(shared: Arc<Shared>, member: Member, term: Term, mut tas
         log: log::open(log::path(&site.logs, &name)).ok(),
         taken: Mutex::default(),
         main: Mutex::default(),
+        descendants: Mutex::default(),
+        has_passed_check: AtomicBool::new(false),
         journal: Mutex::default(),
         cell: Mutex::default(),
         member,
@@ -115,6 +127,7 @@ pub(super) async fn run(shared: Arc<Shared>, member: Member, term: Term, mut tas
     let prepared = prepared.map_err(|error| error.to_string());
     work.spawn(program.clone().live(prepared.clone(), !program.member.is_maintained));
     work.spawn(program.clone().watch_addresses());
+    work.spawn(program.clone().watch_descendants());
     let (mut is_forced, stop) = loop {
         while work.try_join_next().is_some() {}
         match tasks.recv().await {
@@ -158,14 +171,17 @@ impl Program {
     }
 
     async fn note(self: &Arc<Self>, text: String) {
-        let now = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(cluster::shell::clock::unix_seconds()));
-        let line = format!("{now} pulsar: {text}\n");
+        let line = log::note(&text);
         let written = self.blocking(move |this| this.log.iter().try_for_each(|mut log| log.write_all(line.as_bytes())));
         let _ = timeout(NOTE_TIME_MAX, written).await;
     }
 
     fn unit(&self) -> Option<Unit> {
         self.taken.lock().1.clone()
+    }
+
+    fn descendants(&self) -> Option<Descendants> {
+        self.descendants.lock().as_ref().map(|(own, _)| own.clone())
     }
 
     fn rules(&self) -> Option<Rules> {
@@ -186,18 +202,29 @@ impl Program {
     /// Adds the addresses, and prepares the unit.
     fn prepare(&self) -> io::Result<()> {
         let (spec, shared) = (&self.member.spec, &self.shared);
-        let (placed, unit) =
-            (addresses::place(&spec.ip, shared.setup.site.address)?, spec.unit.as_deref().map(Unit::find).transpose()?);
+        let (placed, unit) = (
+            addresses::place(&spec.ip, shared.setup.site.address)?,
+            spec.unit.as_deref().map(|unit| Unit::find(unit, spec.fence)).transpose()?,
+        );
         *self.taken.lock() = (placed.clone(), unit.clone());
-        if !placed.is_empty() || unit.is_some() {
+        if spec.has_program() {
+            // The sessions of a unit such as sshd have always outlived it.
+            let end_with_it = unit.is_none() || spec.fence == Fence::Checked;
+            let home = unit.as_ref().map_or(&self.cgroup, |unit| &unit.cgroup).clone();
+            *self.descendants.lock() = Descendants::reserve(self.member.name.clone(), home, end_with_it);
+        }
+        let descendants = self.descendants();
+        if !placed.is_empty() || unit.is_some() || descendants.is_some() {
             shared.trace(|traces| {
+                traces.descendants.extend(descendants.clone());
                 traces.addresses.extend(placed.iter().cloned());
                 traces.units.extend(unit.clone());
                 traces.rules.extend(self.rules());
             })?;
         }
         self.rules().iter().try_for_each(Rules::add)?;
-        unit.iter().try_for_each(|unit| unit.prepare(shared.setup.unit.as_deref(), &self.env))?;
+        let slack_ns = descendants.map(|own| own.slack_ns);
+        unit.iter().try_for_each(|unit| unit.prepare(shared.setup.unit.as_deref(), &self.env, slack_ns))?;
         shared.addresses.want(&placed, true);
         if placed.is_empty() { Ok(()) } else { shared.addresses.settle() }
     }
@@ -219,6 +246,7 @@ impl Program {
             let _ = self.shared.inputs.send(Input::Leave);
             return;
         }
+        self.kill_escaped().await;
         let why = ended.unwrap_or_else(|error| Reason::CannotStart(log::printable(&error.to_string())));
         let _ = self.shared.inputs.send(Input::Exited(self.member.name.clone(), why));
     }
@@ -230,6 +258,41 @@ impl Program {
             if let Some(why) = self.shared.addresses.loss(&placed) {
                 let _ = self.shared.inputs.send(Input::Unreachable(self.member.name.clone(), why));
             }
+        }
+    }
+
+    async fn watch_descendants(self: Arc<Self>) {
+        let mut pause = ESCAPE_LOOK.0;
+        while self.member.spec.fence == Fence::Checked {
+            sleep(pause).await;
+            self.kill_escaped().await;
+            let count = linux::procfs::processes().map_or(0, |all| all.len() as u32);
+            pause = (pause + pause / 4).min(ESCAPE_LOOK.1.max(ESCAPE_LOOK_EACH * count));
+        }
+    }
+
+    /// Fails the service if a process has left its control group. A keeper without a permit ends nothing, so this kills at once.
+    async fn kill_escaped(self: &Arc<Self>) {
+        let Some(descendants) = self.descendants().filter(|_| self.member.spec.fence == Fence::Checked) else { return };
+        let look = self.blocking(move |this| {
+            if let Some(why) = descendants.escape() {
+                let why = Reason::Escaped(format!("{why}; {WAIVER}"));
+                let _ = this.shared.inputs.send(Input::Exited(this.member.name.clone(), why));
+                descendants.kill();
+            }
+            Ok(())
+        });
+        let _ = look.await;
+    }
+
+    /// logind can take seconds to move `su`, and the service would count as ready by then. `su` forks only afterwards.
+    async fn until_session_opens(self: &Arc<Self>) {
+        let program = self.member.spec.command.first().and_then(|path| path.rsplit('/').next());
+        if self.member.spec.fence == Fence::Checked && matches!(program, Some("su" | "runuser")) {
+            while self.cgroup.child("main").processes().len() == 1 {
+                sleep(ESCAPE_LOOK.0).await;
+            }
+            self.kill_escaped().await;
         }
     }
 
@@ -247,6 +310,7 @@ impl Program {
         }
         let mut child = self.launch(self.member.spec.command.clone(), None, "main", [self.output(), self.output()]).await?;
         *self.main.lock() = child.id();
+        self.until_session_opens().await;
         self.tell_started();
         let status = child.wait().await?;
         *self.main.lock() = None;
@@ -278,6 +342,18 @@ impl Program {
         if !start.stdin(Stdio::null()).stdout(self.output()).stderr(self.output()).kill_on_drop(true).status().await?.success() {
             return Err(io::Error::other("the start of its unit has failed"));
         }
+        self.kill_escaped().await;
+        if let Some(why) = self.blocking(|this| Ok(this.unit().and_then(|unit| unit.empty_start()))).await? {
+            // Only its own commands can undo such a start, so a kill must not interrupt them.
+            unit.command("stop")
+                .stdin(Stdio::null())
+                .stdout(self.output())
+                .stderr(self.output())
+                .kill_on_drop(true)
+                .status()
+                .await?;
+            return Err(io::Error::other(why));
+        }
         self.tell_started();
         let mut away = Duration::ZERO;
         loop {
@@ -289,6 +365,7 @@ impl Program {
                 // The upgrade of a package restarts its unit, and a kill would interrupt the shutdown.
                 Ok(Activity::Restarting) if away < self.member.spec.stop_time() => away += UNIT_LOOK,
                 Ok(Activity::Restarting) => return Ok(Reason::Lost("unit, whose restart takes too long".into())),
+                Ok(Activity::Empty) => return Ok(Reason::Lost("last process".into())),
                 Ok(Activity::Ended(result)) => return Ok(Reason::Lost(format!("unit, with the result {result}"))),
             }
         }
@@ -303,6 +380,8 @@ impl Program {
         [out, errors]: [Stdio; 2],
     ) -> io::Result<Child> {
         let Member { spec, mount, more_mounts, .. } = &self.member;
+        // A check may use `su`: it serves nobody, and has only a few seconds.
+        let slack_ns = self.descendants().filter(|_| group == "main").map(|own| own.slack_ns);
         let plan = Plan {
             command,
             user: spec.user().into(),
@@ -311,6 +390,7 @@ impl Program {
             mount: mount.clone(),
             more_mounts: more_mounts.clone(),
             cell,
+            slack_ns,
         };
         let ((mut socket, theirs), mut refusal) = (UnixStream::pair()?, String::new());
         let theirs = theirs.into_std()?;
@@ -387,6 +467,10 @@ impl Program {
     async fn check(self: Arc<Self>, line: String, limit: Duration, is_logged: bool) {
         let errors = if is_logged { self.output() } else { Stdio::null() };
         let result = self.run_line(&line, CHECK, limit, [Stdio::null(), errors]).await;
+        // A server outside its group must not count as ready.
+        if result.is_ok() && !self.has_passed_check.swap(true, Ordering::Relaxed) {
+            self.kill_escaped().await;
+        }
         let _ = self.shared.inputs.send(Input::Checked(self.member.name.clone(), result));
     }
 
@@ -397,6 +481,8 @@ impl Program {
         self.unit().iter().for_each(Unit::stop);
         // A stopped process would not see the request.
         [Signal::SIGTERM, Signal::SIGCONT].into_iter().for_each(|signal| self.cgroup.child("main").signal(signal));
+        // The commands of a unit may use `su` for its stop.
+        self.descendants().filter(|_| self.unit().is_none()).iter().for_each(|own| _ = own.signal(Some(Signal::SIGTERM)));
         Ok(())
     }
 
@@ -407,19 +493,27 @@ impl Program {
         } else {
             [CHECK, BEFORE_START, RELOAD].into_iter().for_each(|group| self.cgroup.child(group).kill());
         }
-        let (placed, unit) = self.taken.lock().clone();
-        if !unit.as_ref().is_none_or(if is_forced { Unit::clear } else { Unit::finish }) || !self.cgroup.is_empty() {
+        let ((placed, unit), descendants) = (self.taken.lock().clone(), self.descendants());
+        let has_escaped = |signal| descendants.as_ref().is_some_and(|own| own.signal(signal));
+        if is_forced {
+            has_escaped(Some(Signal::SIGKILL));
+        }
+        if !unit.as_ref().is_none_or(if is_forced { Unit::clear } else { Unit::finish })
+            || !self.cgroup.is_empty()
+            || has_escaped(None)
+        {
             return false;
         }
         self.cgroup.remove();
         let _ =
             self.shared.setup.site.keepers.cell_socket(&self.member.name).map(|(path, _directory)| std::fs::remove_file(path));
-        if !placed.is_empty() || unit.is_some() {
+        if !placed.is_empty() || unit.is_some() || descendants.is_some() {
             self.shared.addresses.want(&placed, false);
             let _ = self.shared.addresses.settle();
             addresses::give_up(&placed);
             self.rules().iter().for_each(Rules::remove);
             let _ = self.shared.trace(|traces| {
+                traces.descendants.retain(|other| Some(other) != descendants.as_ref());
                 traces.rules.retain(|other| Some(other) != self.rules().as_ref());
                 traces.addresses.retain(|other| !placed.contains(other));
                 traces.units.retain(|other| Some(other) != unit.as_ref());

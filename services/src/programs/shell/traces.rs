@@ -7,11 +7,13 @@
 
 use super::addresses::{self, Placed};
 use super::cgroup::Cgroup;
+use super::descendants::Descendants;
 use super::unit::Unit;
 use crate::Name;
 use crate::checkpoints::shell::Rules;
 use crate::shell::failed;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -33,6 +35,8 @@ pub(super) struct Traces {
     pub addresses: Vec<Placed>,
     #[serde(default)]
     pub rules: Vec<Rules>,
+    #[serde(default)]
+    pub descendants: Vec<Descendants>,
 }
 
 fn network() -> PathBuf {
@@ -41,7 +45,15 @@ fn network() -> PathBuf {
 
 impl Traces {
     pub(super) fn new(cgroup: Cgroup) -> Traces {
-        Traces { boot: linux::boot_id(), network: network(), cgroup, units: Vec::new(), addresses: Vec::new(), rules: Vec::new() }
+        Traces {
+            boot: linux::boot_id(),
+            network: network(),
+            cgroup,
+            units: Vec::new(),
+            addresses: Vec::new(),
+            rules: Vec::new(),
+            descendants: Vec::new(),
+        }
     }
 
     /// The group of all programs and checks.
@@ -49,15 +61,21 @@ impl Traces {
         self.cgroup.child("programs")
     }
 
+    /// Kills the units, and the processes that have left their groups. Returns whether it has found one of the latter.
+    pub(super) fn strike_outside(&self) -> bool {
+        self.units.iter().for_each(Unit::strike);
+        self.descendants.iter().filter(|own| own.kill()).count() > 0
+    }
+
     /// Kills the programs, and removes the addresses. Returns whether all of them are gone.
     pub(super) fn clear_programs(&self) -> bool {
         self.programs().kill();
-        self.units.iter().for_each(Unit::strike);
+        let has_escaped = self.strike_outside();
         // In another namespace, the same interface is somebody else's. The kernel then lets the addresses expire.
         if self.network == network() {
             addresses::give_up(&self.addresses);
         }
-        let is_clear = self.units.iter().filter(|unit| !unit.clear()).count() == 0 && self.programs().is_empty();
+        let is_clear = self.units.iter().filter(|unit| !unit.clear()).count() == 0 && self.programs().is_empty() && !has_escaped;
         self.rules.iter().filter(|_| is_clear && self.network == network()).for_each(Rules::remove);
         is_clear
     }
@@ -107,6 +125,20 @@ impl Keepers {
         self.seats().iter().filter_map(|seat| self.load(seat)).flat_map(|traces| traces.units).map(|unit| unit.name).collect()
     }
 
+    /// The services that have a process outside their control group, each with a sentence about it.
+    pub(super) fn escapes(&self) -> BTreeMap<Name, String> {
+        let mut found = BTreeMap::new();
+        for traces in self.seats().iter().filter_map(|seat| self.load(seat)) {
+            // The keeper of an earlier version knows no descendants.
+            let groups = traces.programs().children().filter(|_| traces.descendants.is_empty());
+            let left = groups.filter(|group| group.child("main").exists() && group.child("main").is_empty());
+            let names = left.filter_map(|group| Name::try_from(group.name()?.strip_prefix("service-")?.to_owned()).ok());
+            found.extend(names.map(|name| (name, "its program has left its control group".into())));
+            found.extend(traces.descendants.iter().filter_map(|own| Some((own.service.clone(), own.escape()?))));
+        }
+        found
+    }
+
     /// Whether the control group with this path belongs to a keeper, or to one of its units. `None` stands for any group.
     pub fn fence(&self, group: Option<&str>) -> bool {
         let all = Vec::from_iter(self.seats().iter().filter_map(|seat| self.load(seat)));
@@ -134,7 +166,7 @@ impl Keepers {
     pub(crate) fn strike(&self, seat: &Name) {
         self.load(seat).iter().for_each(|traces| traces.cgroup.kill());
         // The keeper may have listed another unit until then.
-        self.load(seat).iter().flat_map(|traces| &traces.units).for_each(Unit::strike);
+        self.load(seat).iter().for_each(|traces| _ = traces.strike_outside());
     }
 
     /// Strikes, and removes all traces. Returns false if a process is still there.

@@ -4,18 +4,26 @@
 //! as a file with a process id. So its control group stays frozen, and whatever systemd starts there is killed too.
 
 use super::cgroup::Cgroup;
+use crate::programs::fence::{WAIVER, container_fault};
 use crate::shell::{KEEPER, failed, printed_by};
+use crate::spec::Fence;
 use crate::{Name, UnitFault};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::OnceLock;
+use std::time::Duration;
 
 const RUNTIME_UNITS: &str = "/run/systemd/system";
-/// The file with the settings that Pulsar adds to a unit.
+/// The file with the settings that a keeper adds to a unit. The unit's guard asserts that it exists.
 const DROP_IN: &str = "zz-pulsar.conf";
+/// The file that takes a unit's commands for a stop away, and its text.
+const NO_STOP: (&str, &str) = ("zz-pulsar-kill.conf", "[Service]\nRestart=no\nExecStop=\nExecStopPost=\n");
+/// The pause between two blows at a unit that runs without a keeper, and their number.
+const BLOWS: (Duration, u32) = (Duration::from_millis(50), 40);
 
 /// Whether systemd runs this machine.
 pub fn has_systemd() -> bool {
@@ -37,6 +45,9 @@ pub fn systemctl(args: &[&str]) -> io::Result<String> {
 /// The properties that [`Properties::fault`] needs.
 const FAULT_PROPERTIES: &str = "Id,LoadState,UnitFileState,ActiveState";
 
+/// The properties that name the units which start and stop with a unit.
+const PULLED: [&str; 4] = ["Wants", "Requires", "BindsTo", "ConsistsOf"];
+
 /// Some properties of a unit.
 #[derive(Debug)]
 pub struct Properties(pub String);
@@ -57,7 +68,33 @@ impl Properties {
         self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
     }
 
-    fn fault(&self) -> Option<UnitFault> {
+    /// Says that the unit has no process, and where its server may be.
+    pub(super) fn without_process(&self) -> String {
+        let (id, stem) = (self.get("Id"), self.get("Id").trim_end_matches(".service"));
+        let pulled = PULLED.iter().flat_map(|name| self.get(name).split(' ')).filter(|unit| unit.ends_with(".service"));
+        let pulled = Vec::from_iter(BTreeSet::from_iter(pulled.filter(|unit| !unit.starts_with("systemd-"))));
+        let has_template =
+            || Properties::of(&format!("{stem}@0.service"), "LoadState").is_ok_and(|one| one.get("LoadState") == "loaded");
+        let advice = if !pulled.is_empty() {
+            format!(", and only pulls in {}; name the unit that runs the server", pulled.join(", "))
+        } else if has_template() {
+            format!("; name the instance that runs the server, as {stem}@NAME")
+        } else {
+            "; name a unit whose server stays in its control group".into()
+        };
+        format!("{id} has no process of its own{advice}")
+    }
+
+    /// Says why no keeper could fence the unit, as far as its file shows that.
+    pub(super) fn unfenceable(&self) -> Option<String> {
+        if self.get("Type") == "oneshot" {
+            Some(self.without_process())
+        } else {
+            container_fault(self.get("Id"), self.get("ExecStart"))
+        }
+    }
+
+    pub(super) fn fault(&self) -> Option<UnitFault> {
         let faults = [
             (matches!(self.get("ActiveState"), "active" | "reloading"), UnitFault::Active),
             (self.get("LoadState") != "loaded", UnitFault::Missing),
@@ -76,6 +113,11 @@ pub(crate) fn faults(units: &[&str]) -> io::Result<Vec<(String, Option<UnitFault
     Ok(text.split("\n\n").map(|part| Properties(part.into())).map(|found| (found.get("Id").into(), found.fault())).collect())
 }
 
+/// The units that no keeper could fence, each with the reason.
+pub(crate) fn unfenceable(units: Vec<String>) -> BTreeMap<String, String> {
+    units.into_iter().filter_map(|unit| Unit::look(&unit, Fence::Checked).ok()?.1.unfenceable().map(|why| (unit, why))).collect()
+}
+
 /// The name of the unit of a mount, as `systemd-escape --path` makes it.
 fn mount_unit(dir: &str) -> String {
     let escape = |(at, byte): (usize, u8)| match byte {
@@ -92,13 +134,24 @@ pub(crate) fn keeper_command(unit: &str, seat: &Name, mounts: &[(String, String)
     command.args(["--quiet", "--collect", "--unit", unit, "--description", &format!("Pulsar's keeper of {seat}")]);
     let mounts = mounts.iter().map(|(_, dir)| mount_unit(dir)).filter(|unit| unit.len() < 256);
     let after = ["pulsard.service".into(), "network.target".into()].into_iter().chain(mounts).map(|unit| format!("After={unit}"));
-    let fixed = ["Delegate=yes", "KillMode=mixed", "TimeoutStopSec=300", "OOMScoreAdjust=-900"].map(String::from);
+    let fixed =
+        ["Delegate=yes", "KillMode=mixed", "TimeoutStopSec=300", "OOMScoreAdjust=-900", "RefuseManualStop=yes"].map(String::from);
     for property in after.chain(fixed) {
         command.args(["--property", &property]);
     }
     // systemd would take a dollar sign for a variable.
     command.args([&format!("/proc/{}/exe", std::process::id()), KEEPER, &setup.replace('$', "$$")]);
     command
+}
+
+/// The control group in which systemd keeps all slices.
+fn root_group() -> io::Result<&'static str> {
+    static ROOT: OnceLock<String> = OnceLock::new();
+    if let Some(root) = ROOT.get() {
+        return Ok(root);
+    }
+    let found = Properties::of("-.slice", "ControlGroup")?;
+    Ok(ROOT.get_or_init(|| found.get("ControlGroup").trim_end_matches('/').into()))
 }
 
 /// The path of a slice in the hierarchy of control groups: `a-b.slice` lies in `a.slice`.
@@ -109,7 +162,7 @@ fn slice_path(slice: &str) -> String {
 }
 
 /// The settings that Pulsar adds to a unit while it runs it.
-fn drop_in(keeper: Option<&str>, env: &BTreeMap<String, String>) -> String {
+fn drop_in(keeper: Option<&str>, env: &BTreeMap<String, String>, slack_ns: Option<u32>) -> String {
     let escape = |c: char| match c {
         '%' => "%%".into(),
         _ if c.is_ascii() && !c.is_ascii_alphanumeric() => format!("\\x{:02x}", u32::from(c)),
@@ -117,6 +170,7 @@ fn drop_in(keeper: Option<&str>, env: &BTreeMap<String, String>) -> String {
     };
     let mut text =
         format!("[Unit]\nStartLimitIntervalSec=0\nAfter={}\n[Service]\nRestart=no\n", keeper.unwrap_or("network.target"));
+    text.extend(slack_ns.map(|slack| format!("TimerSlackNSec={slack}\n")));
     for (key, value) in env {
         let _ = writeln!(text, "Environment=\"{key}={}\"", String::from_iter(value.chars().map(escape)));
     }
@@ -128,8 +182,11 @@ fn drop_in(keeper: Option<&str>, env: &BTreeMap<String, String>) -> String {
 pub(super) struct Unit {
     pub name: String,
     pub cgroup: Cgroup,
-    /// Whether the unit stays active without a process, like the kernel's NFS server. Only its own commands can end it.
-    remains: bool,
+    /// Whether its server is outside its group, like the kernel's NFS server. Only its own commands can end it.
+    pub remains: bool,
+    /// Whether the unit has ended when its group is empty, whatever systemd says.
+    #[serde(default)]
+    is_checked: bool,
 }
 
 pub(super) enum Activity {
@@ -138,30 +195,70 @@ pub(super) enum Activity {
     Restarting,
     /// With the result in systemd's words.
     Ended(String),
+    /// Its group is empty, and systemd sees no failure in that.
+    Empty,
 }
 
 impl Unit {
-    /// Checks that Pulsar may run a unit.
-    pub(super) fn find(name: &str) -> io::Result<Unit> {
-        let found = Properties::of(name, &format!("{FAULT_PROPERTIES},Slice,Type,RemainAfterExit"))?;
-        if let Some(fault) = found.fault() {
-            return Err(io::Error::other(format!("this node {}", fault.describe(name))));
-        }
-        let root = Properties::of("-.slice", "ControlGroup")?.get("ControlGroup").trim_end_matches('/').to_owned();
-        let cgroup = Cgroup::at(&format!("{root}{}/{}", slice_path(found.get("Slice")), found.get("Id")))?;
-        let remains = found.get("Type") == "oneshot" && found.get("RemainAfterExit") == "yes";
-        Ok(Unit { name: found.get("Id").into(), cgroup, remains })
+    /// Asks systemd about a unit, which need not exist.
+    pub(super) fn look(name: &str, fence: Fence) -> io::Result<(Unit, Properties)> {
+        let names = format!("{FAULT_PROPERTIES},Job,Slice,Type,RemainAfterExit,ExecStart,DropInPaths,{}", PULLED.join(","));
+        let found = Properties::of(name, &names)?;
+        let cgroup = Cgroup::at(&format!("{}{}/{}", root_group()?, slice_path(found.get("Slice")), found.get("Id")))?;
+        let remains = fence == Fence::Waived || found.get("Type") == "oneshot" && found.get("RemainAfterExit") == "yes";
+        Ok((Unit { name: found.get("Id").into(), cgroup, remains, is_checked: fence == Fence::Checked }, found))
     }
 
-    fn drop_in_path(&self) -> PathBuf {
-        Path::new(RUNTIME_UNITS).join(format!("{}.d/{DROP_IN}", self.name))
+    /// Checks that Pulsar may run a unit.
+    pub(super) fn find(name: &str, fence: Fence) -> io::Result<Unit> {
+        let (unit, found) = Unit::look(name, fence)?;
+        let fault = found.fault().map(|fault| format!("this node {}", fault.describe(name)));
+        let unfenceable = || unit.is_checked.then(|| found.unfenceable()).flatten().map(|why| format!("{why}; {WAIVER}"));
+        fault.or_else(unfenceable).map_or(Ok(unit), |why| Err(io::Error::other(why)))
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        Path::new(RUNTIME_UNITS).join(format!("{}.d/{name}", self.name))
+    }
+
+    fn write_file(&self, name: &str, text: &str) -> io::Result<()> {
+        std::fs::create_dir_all(self.file("")).and_then(|()| std::fs::write(self.file(name), text))
+    }
+
+    fn remove_file(&self, name: &str) {
+        let _ = std::fs::remove_file(self.file(name)).and_then(|()| std::fs::remove_dir(self.file("")));
+    }
+
+    /// The file that exists while a keeper runs the unit.
+    pub(super) fn keepers_file(&self) -> PathBuf {
+        self.file(DROP_IN)
+    }
+
+    /// Whether the unit has processes that no keeper of this machine has started.
+    pub(super) fn is_stray(&self) -> bool {
+        // A keeper may start or stop the unit between two looks.
+        (0..2).all(|_| !self.keepers_file().exists() && !self.cgroup.is_empty())
+    }
+
+    /// This needs the properties `ActiveState` and `Job`.
+    pub(super) fn has_no_process(&self, found: &Properties) -> bool {
+        found.get("ActiveState") == "active" && found.get("Job").is_empty() && self.cgroup.is_empty()
+    }
+
+    /// Says why a start has failed that systemd calls good.
+    pub(super) fn empty_start(&self) -> Option<String> {
+        let why = || {
+            Unit::look(&self.name, Fence::Checked).map_or_else(|error| error.to_string(), |(_, found)| found.without_process())
+        };
+        (self.is_checked && matches!(self.activity(), Ok(Activity::Empty))).then(|| format!("{}; {WAIVER}", why()))
     }
 
     /// Adds Pulsar's settings. `keeper` is the keeper's own unit.
-    pub(super) fn prepare(&self, keeper: Option<&str>, env: &BTreeMap<String, String>) -> io::Result<()> {
-        let path = self.drop_in_path();
-        path.parent().map(std::fs::create_dir_all).transpose()?;
-        std::fs::write(&path, drop_in(keeper, env))?;
+    pub(super) fn prepare(&self, keeper: Option<&str>, env: &BTreeMap<String, String>, slack_ns: Option<u32>) -> io::Result<()> {
+        self.remove_file(NO_STOP.0);
+        // Only a stop could end a unit that remains, and that would run its commands after a kill.
+        let ends = if self.is_checked { "RemainAfterExit=no\n" } else { "" };
+        self.write_file(DROP_IN, &(drop_in(keeper, env, slack_ns) + ends))?;
         // systemd forgets a unit that nothing uses, and then needs no reload.
         let loaded = Properties::of(&self.name, "NeedDaemonReload,DropInPaths")?;
         if loaded.get("NeedDaemonReload") == "yes" || !loaded.has_keeper() {
@@ -186,10 +283,14 @@ impl Unit {
     }
 
     pub(super) fn activity(&self) -> io::Result<Activity> {
+        // A restart may end during the question.
+        let was_empty = self.is_checked && self.cgroup.is_empty();
         let found = Properties::of(&self.name, "ActiveState,Result,Job")?;
         Ok(match found.get("ActiveState") {
+            _ if was_empty && self.has_no_process(&found) => Activity::Empty,
             "active" | "reloading" | "refreshing" => Activity::Active,
             _ if found.get("Result") == "success" && !found.get("Job").is_empty() => Activity::Restarting,
+            _ if found.get("Result") == "success" && self.is_checked => Activity::Empty,
             _ => Activity::Ended(found.get("Result").into()),
         })
     }
@@ -205,17 +306,32 @@ impl Unit {
         }
     }
 
-    /// Returns whether the unit has ended, and then removes Pulsar's settings.
-    pub(super) fn finish(&self) -> bool {
+    fn has_ended(&self) -> bool {
         let is_idle =
             |found: Properties| matches!(found.get("ActiveState"), "inactive" | "failed") && found.get("Job").is_empty();
-        if !self.cgroup.is_empty() || !Properties::of(&self.name, "ActiveState,Job").is_ok_and(is_idle) {
-            return false;
-        }
-        let (path, _) = (self.drop_in_path(), self.cgroup.freeze(false));
-        let _ = std::fs::remove_file(&path).and_then(|()| std::fs::remove_dir(path.with_file_name("")));
+        self.cgroup.is_empty() && Properties::of(&self.name, "ActiveState,Job").is_ok_and(is_idle)
+    }
+
+    fn tidy(&self) {
+        let _ = self.cgroup.freeze(false);
+        self.remove_file(NO_STOP.0);
         let _ = systemctl(&["reset-failed", "--", &self.name]);
-        true
+    }
+
+    /// Returns whether the unit has ended, and then removes Pulsar's settings.
+    pub(super) fn finish(&self) -> bool {
+        let has_ended = self.has_ended();
+        if has_ended {
+            self.remove_file(DROP_IN);
+            self.tidy();
+        }
+        has_ended
+    }
+
+    /// Whether only a stop can end the unit now: a start still waits, or systemd keeps it active without processes.
+    fn outlives_kills(&self) -> bool {
+        let lingers = |found: Properties| found.get("ActiveState") == "inactive" || found.get("SubState") == "exited";
+        self.cgroup.is_empty() && Properties::of(&self.name, "ActiveState,SubState").is_ok_and(lingers)
     }
 
     /// Takes one step towards the unit's end by force. Returns whether it has ended.
@@ -224,14 +340,32 @@ impl Unit {
         if self.finish() {
             return true;
         }
-        // A stop thaws the group. So it only ends what a kill cannot: a start that still waits, or a unit without processes.
-        let has_no_process = |found: Properties| found.get("ActiveState") == "inactive" || found.get("SubState") == "exited";
-        if self.remains || self.cgroup.is_empty() && Properties::of(&self.name, "ActiveState,SubState").is_ok_and(has_no_process)
-        {
+        // A stop thaws the group. A reload is no way around that: it waits for the mounts, which may wait for the next daemon.
+        if self.remains || self.outlives_kills() {
             let _ = self.cgroup.freeze(false);
             self.stop();
         }
         false
+    }
+
+    /// Ends a unit that no keeper runs. This blocks.
+    pub(super) fn kill_stray(&self) {
+        let _ = self.cgroup.freeze(true);
+        let may_stop = self.write_file(NO_STOP.0, NO_STOP.1).is_ok() && systemctl(&["daemon-reload"]).is_ok();
+        // This node's keeper may start the unit as soon as it has ended.
+        for _ in (0..BLOWS.1).take_while(|_| !self.keepers_file().exists()) {
+            self.strike();
+            if self.has_ended() {
+                self.tidy();
+                // The next stop needs its commands again.
+                let _ = systemctl(&["daemon-reload"]);
+                return;
+            }
+            if may_stop && self.outlives_kills() {
+                self.stop();
+            }
+            std::thread::sleep(BLOWS.0);
+        }
     }
 }
 
@@ -247,7 +381,7 @@ mod tests {
 
     #[test]
     fn variables_stay_text_in_a_unit() {
-        let text = drop_in(None, &[("A".into(), "1\"\nExecStart=%h\\".into())].into());
+        let text = drop_in(None, &[("A".into(), "1\"\nExecStart=%h\\".into())].into(), None);
         assert_eq!(text.lines().last(), Some(r#"Environment="A=1\x22\x0aExecStart\x3d%%h\x5c""#));
     }
 }

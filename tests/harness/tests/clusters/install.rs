@@ -12,6 +12,8 @@ fn uninstall_removes_what_install_wrote() {
     assert!(sh("usr/bin/pulsar --version").starts_with("pulsar "));
     assert!(sh("cat usr/share/man/man8/pulsar-disk-add.8").contains("overwrite"));
     sh("bash -n usr/share/bash-completion/completions/pulsar");
+    assert!(sh("cat etc/needrestart/conf.d/pulsarfs.conf").contains("pulsar-keeper-"));
+    sh("cd etc/systemd/system; mkdir db.service.d; touch db.service.d/pulsar-guard-0.conf");
     sh("touch usr/sbin/other; usr/sbin/pulsar uninstall --root . --dry-run; usr/sbin/pulsar uninstall --root .");
     assert_eq!(sh("find . ! -type d -o -name share"), "./usr/sbin/other\n");
 }

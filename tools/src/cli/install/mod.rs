@@ -10,6 +10,7 @@ use daemon::settings::{CONFIG_FILE, Settings};
 use files::Contents;
 use nix::sys::stat::{Mode, umask};
 use node::failure::{Context, Outcome, bail};
+use services::shell::{guards, remove_guard};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -66,7 +67,7 @@ pub(super) fn run(args: &InstallArgs) -> Outcome<u8> {
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
     for (path, contents) in files::all(args.package) {
         let path = args.root.join(path);
-        if matches!(contents, Contents::Rotation) && path.exists() {
+        if matches!(contents, Contents::Rotation | Contents::Needrestart) && path.exists() {
             // The administrator may have changed it.
             continue;
         }
@@ -107,7 +108,7 @@ pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
         return Ok(0);
     }
     if args.dry_run {
-        paths.iter().for_each(|path| say!("would remove {}", path.display()));
+        guards(&args.root, None).iter().chain(&paths).for_each(|path| say!("would remove {}", path.display()));
         updatedb::set(&args.root, false, true);
         return Ok(0);
     }
@@ -115,6 +116,9 @@ pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
         stop_node(args)?;
     }
     updatedb::set(&args.root, false, false);
+    for path in guards(&args.root, None) {
+        remove_guard(&path).context(|| format!("cannot remove {}", path.display()))?;
+    }
     if !args.package {
         args.systemctl("disable --quiet pulsard.service");
         for path in &paths {
