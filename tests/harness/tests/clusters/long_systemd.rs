@@ -41,6 +41,12 @@ fn a_unit_outlives_its_machines() {
 }
 
 #[test]
+#[ignore = "long: needs systemd, logind and Debian's PostgreSQL"]
+fn no_slip_runs_a_service_twice() {
+    script("long_twice.sh", &[], &[SYSTEMD, POSTGRES, "/usr/bin/dbus-daemon", "/usr/bin/apt"], LIMIT * 2);
+}
+
+#[test]
 #[ignore = "long: needs systemd, PostgreSQL and nginx"]
 fn drill_of_cuts_shows_no_error() {
     drill("cuts");
