@@ -8,10 +8,20 @@ use crate::groups::catalog::{Catalog, Service};
 use crate::groups::lack::Lack;
 use crate::groups::wait::{Pace, SLACK};
 use crate::groups::world::World;
+use crate::spec::{Mistake, ROOT, Spec};
 use crate::{Name, Services};
 use bytes::Bytes;
 use node::failure::{Failure, Outcome};
 use tokio::time::Instant;
+
+/// Refuses checkpoints for another user than root, unless `known` has them already. No trial has restored such a program, and a
+/// restore that fails would cost all its work.
+pub(crate) fn check_user(spec: &Spec, known: Option<&Spec>) -> Result<(), Mistake> {
+    if !spec.is_kept() || spec.user() == ROOT || known.is_some_and(|known| known.is_kept() && known.user() == spec.user()) {
+        return Ok(());
+    }
+    Err(Mistake::new("user", "--keep and --hold are proven only for root; leave out either the user or the checkpoints"))
+}
 
 impl World {
     pub(crate) fn awaits_trial(&self, service: &Service) -> bool {
@@ -87,5 +97,18 @@ impl Services {
                 () = pace.wait(|| format!("waiting for a checkpoint of {name}"), 0, 0) => {}
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_root_gets_new_checkpoints() {
+        let spec = |user: &str, hold| Spec { user: Some(user.into()), hold, ..Spec::default() };
+        assert!([spec(ROOT, true), spec("app", false)].iter().all(|new| check_user(new, None).is_ok()));
+        let before = [None, Some(spec("app", false)), Some(spec(ROOT, true)), Some(spec("app", true))];
+        assert_eq!(before.map(|known| check_user(&spec("app", true), known.as_ref()).is_ok()), [false, false, false, true]);
     }
 }

@@ -9,7 +9,7 @@
 //! - The parts of a checkpoint without a commit never reach a cell.
 
 pub mod cell;
-mod command;
+pub(crate) mod command;
 pub(crate) mod companion;
 pub(crate) mod report;
 pub(crate) mod shell;

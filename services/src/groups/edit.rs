@@ -141,6 +141,7 @@ impl Services {
                 *selector = find_node(&world.config, selector).map_err(|error| Mistake::new("on", error.message))?.1.name.clone();
             }
         }
+        crate::checkpoints::command::check_user(&entry.spec, known.map(|known| &known.spec))?;
         // A new service may wait for its labels. One that runs would stop.
         if known.is_some_and(|known| known.spec.on != entry.spec.on)
             && world.config.nodes.keys().all(|node| world.preference(*node, &entry.spec).is_none())
