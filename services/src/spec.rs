@@ -271,7 +271,12 @@ impl Spec {
             ("env", true, self.env == other.env),
             ("keep", true, self.keep == other.keep),
             ("hold", true, self.hold == other.hold),
-            ("unfenced", false, (self.fence == Fence::Waived) == (other.fence == Fence::Waived)),
+            // A running keeper keeps its fence. One without checks has none to change.
+            (
+                "unfenced",
+                ![self.fence, other.fence].contains(&Fence::Unchecked),
+                (self.fence == Fence::Waived) == (other.fence == Fence::Waived),
+            ),
             ("check", false, self.check == other.check),
             ("check_every", false, self.care.check_every == other.care.check_every),
             ("check_timeout", false, self.care.check_timeout == other.care.check_timeout),
@@ -424,6 +429,13 @@ mod tests {
         for text in ["90", "90s", "90 S", "1m 30s", "1.5 min", "90 seconds"] {
             assert_eq!(time(text), Ok(Duration::from_secs(90)), "{text}");
         }
+    }
+
+    #[test]
+    fn a_new_fence_needs_a_restart() {
+        let with = |fence| Spec { fence, ..Spec::default() };
+        assert_eq!(with(Fence::Waived).differences(&with(Fence::Checked)), [("unfenced", true)]);
+        assert_eq!(with(Fence::Unchecked).differences(&with(Fence::Waived)), [("unfenced", false)]);
     }
 
     #[test]
