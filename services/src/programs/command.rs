@@ -43,7 +43,8 @@ impl Services {
         let change: Change = Box::new(move |world, catalog| {
             let service = find(&world.catalog, &own)?;
             let restarted = world.catalog.active(&service.seat).skip_while(|other| other.name != own);
-            for other in restarted.filter(|other| anew && world.is_ready(&other.name)) {
+            let is_maintained = world.catalog.maintained.contains(&service.seat);
+            for other in restarted.filter(|other| anew && (is_maintained || world.is_ready(&other.name))) {
                 // The checkpoint may be the cause, and the restart then gives it up.
                 world.require_start(other, |lack| how == Start::Anew && matches!(lack, Lack::Library(_)))?;
             }

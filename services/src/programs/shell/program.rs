@@ -231,7 +231,9 @@ impl Program {
 
     /// Starts the program if it `should_run`, and reports its start and its end.
     async fn live(self: Arc<Self>, mut prepared: Result<(), String>, should_run: bool) {
-        if let (Ok(()), Some(line)) = (&prepared, &self.member.spec.care.before_start) {
+        // The administrator may have started the unit during a maintenance.
+        let is_running = self.unit().is_some_and(|unit| !unit.cgroup.is_empty());
+        if let (Ok(()), Some(line), false) = (&prepared, &self.member.spec.care.before_start, is_running) {
             // The core ends a start that takes too long.
             let ended = self.run_line(line, BEFORE_START, TIME_MAX, [self.output(), self.output()]).await;
             prepared = ended.map_err(|why| format!("its command before the start {why}"));
