@@ -100,7 +100,10 @@ impl Services {
         // Older nodes look for all journals beside the catalog.
         let fs = match self.node.require(Level::HOLDS).await {
             Ok(()) => Some(Box::pin(self.create(JOURNALS_NAME, None, "stores, troupes and checkpoints", answers)).await?),
-            Err(_) => None,
+            Err(why) => {
+                note(answers, format!("warning: the data stays in {FS_NAME}, so the catalog survives fewer losses: {why}")).await;
+                None
+            }
         };
         let config = self.node.config();
         if let Some(fs) = fs {
