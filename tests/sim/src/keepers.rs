@@ -212,7 +212,7 @@ impl Floor {
             let (news, delay) = (own.downgrade(), Duration::from_millis(self.rng.below(longest_ms)));
             tokio::spawn(async move {
                 sleep(delay).await;
-                news.upgrade().map(|news| news.send(News::Program(answer)))
+                news.upgrade().map(|news| news.send(News::Program(answer)).is_ok())
             });
         }
         let (report, left) = (keeper.core.report(), keeper.core.until().since(host.clock.now()));

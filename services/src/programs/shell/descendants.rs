@@ -82,7 +82,8 @@ impl Descendants {
 
     /// Sends a signal to the processes outside, if they end with the service. Returns whether there was one.
     pub(super) fn signal(&self, signal: Option<Signal>) -> bool {
-        self.end_with_it && self.outside().map(|(pid, _)| kill(Pid::from_raw(pid.cast_signed()), signal)).count() > 0
+        let send = |(pid, _): &(u32, _)| _ = kill(Pid::from_raw(pid.cast_signed()), signal);
+        self.end_with_it && self.outside().inspect(send).count() > 0
     }
 
     /// Kills them. Returns whether there was one.

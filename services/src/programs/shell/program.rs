@@ -264,8 +264,11 @@ impl Program {
     }
 
     async fn watch_descendants(self: Arc<Self>) {
+        if self.member.spec.fence != Fence::Checked {
+            return;
+        }
         let mut pause = ESCAPE_LOOK.0;
-        while self.member.spec.fence == Fence::Checked {
+        loop {
             sleep(pause).await;
             self.kill_escaped().await;
             let count = linux::procfs::processes().map_or(0, |all| all.len() as u32);
