@@ -130,7 +130,7 @@ fn moves_and_restarts_lose_no_step() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: starts many services"]
 fn obstacles_are_named() {
     if !has_criu() {
         return;
@@ -318,7 +318,7 @@ fn count_through(faults: &[&str]) -> Duration {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: takes many checkpoints"]
 fn a_connection_outlives_its_node() {
     if has_criu() {
         count_through(&["kill", "move"]);

@@ -86,7 +86,7 @@ fn lists_show_labels_limits_and_spreads() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: has five nodes"]
 fn five_nodes_survive_losing_a_rack() {
     let cluster = RealCluster::up(&Options { nodes: 5, ..Options::default() });
     // The file takes mirrors before the cluster knows its racks, so the spread may have to move copies.

@@ -110,7 +110,7 @@ fn reused_inode_numbers_get_new_generations() {
 
 /// semantics.md: "If another node removed it, calls return `ESTALE` instead of `ENOENT`."
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: has a heavy load"]
 fn stale_handles_never_open_reused_inodes() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let (here, there) = (cluster.mount(1), cluster.mount(2));

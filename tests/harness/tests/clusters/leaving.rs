@@ -73,7 +73,7 @@ fn new_clusters_survive_their_first_node() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: has five nodes"]
 fn two_of_five_nodes_are_replaced() {
     let cluster = RealCluster::up(&Options { nodes: 5, copies: 3, ..Options::default() });
     let load = Load::start(cluster.mount(2).join("load"));

@@ -276,7 +276,7 @@ fn a_waiting_rename_wins_no_claim() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: has a heavy load"]
 fn saving_by_rename_never_fails() {
     let cluster = RealCluster::up(&Options::default());
     let save = |node: usize| {

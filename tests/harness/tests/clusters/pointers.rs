@@ -62,7 +62,7 @@ fn all_nodes_read_the_reverted_contents() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: maps many files"]
 fn many_mappings_show_the_reverted_contents() {
     let cluster = RealCluster::up(&Options::default());
     let path = |node, n: usize| cluster.mount(node).join(format!("d{}/{n}", n % 4));

@@ -200,7 +200,7 @@ fn a_file_has_5468_names_at_most() {
 /// semantics.md: "While other nodes change a directory, `readdir` returns every name that stays, and each name at most once. It
 /// does so from any `telldir` position."
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: has a heavy load"]
 fn directory_positions_survive_changes_by_other_nodes() {
     const NAMES: usize = 3000;
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });

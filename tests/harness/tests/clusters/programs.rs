@@ -62,9 +62,7 @@ macro_rules! scripts {
 }
 
 scripts! { "needs root and /dev/fuse":
-    git_from_three_nodes: "git.sh", "ROUNDS" = "4";
     sqlite_from_three_nodes: "sqlite.sh";
-    rsync_transfers_nothing_twice: "rsync.sh";
     fio_measures_a_mount: "fio.sh";
     a_browser_draws_the_page: "page.sh";
 }
@@ -73,6 +71,8 @@ scripts! { "long: keeps all processors busy for a minute":
     cargo_from_three_nodes_into_one_target: "cargo.sh";
     tar_cp_find_and_du_say_the_same: "listing.sh";
     stressors_verify: "stress.sh", "SECONDS_EACH" = "1";
+    rsync_transfers_nothing_twice: "rsync.sh";
+    git_from_three_nodes: "git.sh", "ROUNDS" = "4";
     maildir_from_three_nodes: "maildir.sh", "MESSAGES" = "60";
 }
 

@@ -280,7 +280,7 @@ fn failures_restart_a_service_then_move_it() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: waits for several failures"]
 fn services_leave_a_node_that_decays() {
     let cluster = with_network();
     for node in 1..=3 {

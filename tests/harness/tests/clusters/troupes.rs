@@ -100,7 +100,7 @@ fn a_nested_call_happens_once() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: restarts a troupe several times"]
 fn a_restart_stops_at_another_reply() {
     let cluster = with_network();
     add(&cluster, "a");
@@ -131,7 +131,7 @@ fn a_restart_stops_at_another_reply() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: restarts a troupe several times"]
 fn random_members_stay_one() {
     if !has_criu() {
         return;
