@@ -110,16 +110,19 @@ impl Services {
         Ok(Located { file, entries: located, more_homes })
     }
 
-    /// Finds a new unit that an eligible node runs by itself, or would run after a boot. Two servers would then share its files.
+    /// Finds a unit that a newly eligible node runs by itself, or would run after a boot. The guard would kill that instance.
     async fn find_stray_unit<'a>(&self, world: &World, entries: &'a [(Entry, Option<Home>)]) -> Option<(&'a Entry, Mistake)> {
-        let is_new = |entry: &&Entry| world.catalog.services.iter().all(|known| known.spec.unit != entry.spec.unit);
+        let known =
+            |entry: &Entry| world.catalog.services.iter().map(|known| &known.spec).find(|known| known.unit == entry.spec.unit);
+        let is_new = |entry: &&Entry| known(entry).is_none_or(|known| known.on != entry.spec.on);
         let new: Vec<&Entry> =
             entries.iter().map(|(entry, _)| entry).filter(|entry| entry.spec.unit.is_some()).filter(is_new).collect();
         let question =
             Question::Survey(new.iter().map(|entry| Spec { unit: entry.spec.unit.clone(), ..Spec::default() }).collect());
         for node in world.config.up().into_iter().filter(|_| !new.is_empty()) {
             let survey: Survey = self.ask(node, &question).await.unwrap_or_default();
-            for entry in new.iter().filter(|entry| world.preference(node, &entry.spec).is_some()) {
+            let is_eligible = |spec: &Spec| world.preference(node, spec).is_some();
+            for entry in new.iter().filter(|entry| is_eligible(&entry.spec) && !known(entry).is_some_and(is_eligible)) {
                 let found = entry.spec.unit.as_ref().and_then(|unit| survey.units.get_key_value(unit));
                 if let Some((unit, fault)) = found.filter(|(_, fault)| **fault != UnitFault::Missing) {
                     return Some((

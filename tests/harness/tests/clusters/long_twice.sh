@@ -105,6 +105,7 @@ strays() {
     soon grep 'killed old.service' root2/var/lib/pulsar/old.log
     soon eval '[ "$(guards)" = 2 ]'
     is_on server 'n1 n3'
+    refused 'n3 runs old.service by itself' on 1 pulsar ha set old on=n1,n2,n3
     : Node n3 is not selected, and keeps its own instance. The owner kills its own without the commands for a stop.
     on 1 systemctl kill -s KILL 'pulsar-keeper-*'
     soon shows old '"starts": 2'
