@@ -22,7 +22,7 @@ pub use plan::{Counts, Plan};
 use crate::store::inode::Ino;
 use std::collections::BTreeSet;
 
-/// What a restore may do, and what it must pay for.
+/// The rights and the costs of a restore.
 #[derive(Clone, Debug, Default)]
 pub struct Means {
     /// Whether it may revive removed inodes, and point back at old blocks. All nodes must know that.

@@ -76,7 +76,7 @@ pub struct Sites {
     pub since: Cut,
     /// The options of its replications, by their targets.
     pub options: VecMap<String, ReplicaOptions>,
-    /// What these targets lack.
+    /// The counts of the files that these targets lack.
     pub lacks: VecMap<String, Lacks>,
 }
 

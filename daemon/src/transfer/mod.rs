@@ -168,7 +168,7 @@ pub enum Order {
         sides: (Option<String>, String),
         /// The part to send, if the user has chosen one.
         scope: Option<Scope>,
-        /// What it leaves out.
+        /// Its exclusions.
         exclude: Exclusions,
         /// The number of steps that the receiver has.
         position: u64,

@@ -40,7 +40,7 @@ pub(super) enum Urge {
     Repair,
 }
 
-/// What a replication sends, and how.
+/// The options that shape the streams of a replication.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct RunOptions {
     /// The directory of the source that the target stands for.
@@ -107,7 +107,7 @@ fn gives_up(own: &Snapshots, partial: &PartialStream, urge: Urge) -> bool {
     }
 }
 
-/// What a run has done so far.
+/// The progress of a run.
 struct Course {
     run: Run,
     report: TargetReport,

@@ -26,7 +26,7 @@ pub(super) struct Stream {
     pub(super) scope: Scope,
     /// The number of records that the receiver has.
     pub(super) position: u64,
-    /// What version 2 needs besides. Without it, the stream has version 1.
+    /// The further parts of version 2. Without it, the stream has version 1.
     pub(super) steps: Option<Request>,
 }
 

@@ -1,3 +1,5 @@
+//! Tests of restores: random ones, all their crash states, and the space that they need.
+
 use super::*;
 use crate::ops::data::Allocate;
 use crate::ops::exhaustive_tests::{OPERATIONS, perform};

@@ -350,7 +350,7 @@ pub(super) struct Pair<'a> {
     numbers: (Cut, Cut),
     older: usize,
     counter: u64,
-    /// What the target lacks, if the stream can mend that. Such a stream also passes over damage.
+    /// The lacks of the target, if the stream can mend them. Such a stream also passes over damage.
     lacks: Option<&'a Lacks>,
     /// The inodes that the target needs anew, and those whose attributes it needs in any case.
     whole: BTreeSet<Ino>,

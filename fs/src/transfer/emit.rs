@@ -29,7 +29,7 @@ const BATCH_WORK: u64 = 16 << 20;
 pub struct Request {
     /// The sender fills in `answers`, `plan` and `bytes`.
     pub header: Header,
-    /// What the target has asked for.
+    /// The lacks that the target has reported.
     pub lacks: Lacks,
     /// The number of steps that the receiver has already.
     pub skipped: u64,

@@ -87,7 +87,7 @@ pub struct TargetState {
     /// Whether a dropped stream has left it between two snapshots.
     #[serde(default)]
     pub is_torn: bool,
-    /// What it leaves out.
+    /// Its exclusions.
     #[serde(default)]
     pub exclude: Exclusions,
 }
@@ -201,7 +201,7 @@ impl TargetState {
         self.run.as_ref().map_or(&self.tally, |run| &run.tally).lacks.len()
     }
 
-    /// What the newest stream leaves out.
+    /// The exclusions of the newest stream.
     pub fn newest_exclusions(&self) -> &Exclusions {
         self.run.as_ref().map_or(&self.exclude, |run| &run.header.exclude[1])
     }

@@ -38,7 +38,7 @@ pub struct Comparison {
     pub mends: bool,
 }
 
-/// What a receiver does with a stream.
+/// The use that a receiver makes of a stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Purpose {
     /// It changes the copy after the stream's end.
@@ -59,7 +59,7 @@ pub struct Header {
     pub purpose: Purpose,
     /// The identity of the file system whose inodes give the numbers.
     pub source: [u8; 16],
-    /// What the copy leaves out before the stream, and after it.
+    /// The exclusions of the copy before the stream, and after it.
     pub exclude: [Exclusions; 2],
     /// The checksum of the [`Lacks`] that the stream mends.
     pub answers: Checksum,
@@ -69,7 +69,7 @@ pub struct Header {
     pub bytes: [u64; 2],
 }
 
-/// What an inode was in the snapshot that the copy has.
+/// The state of an inode in the snapshot that the copy has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Was {
     /// Its type.
@@ -80,7 +80,7 @@ pub struct Was {
     pub rights: Option<(u32, u32, Checksum)>,
 }
 
-/// What becomes of an old name.
+/// The fate of an old name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fate {
     /// It stays.
@@ -152,7 +152,7 @@ pub struct Note {
     pub reason: String,
 }
 
-/// What a copy lacks of one inode. The source always sends its attributes.
+/// The parts of one inode that a copy lacks. The source always sends its attributes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Lack {
@@ -170,7 +170,7 @@ pub struct Lack {
     pub note: Option<Note>,
 }
 
-/// What a copy lacks, by the numbers of the inodes. These outlast all renames.
+/// The lacks of a copy, by the numbers of the inodes. These outlast all renames.
 pub type Lacks = BTreeMap<u64, Lack>;
 
 /// The output of `pulsar receive --lacks`.

@@ -56,7 +56,7 @@ impl ReplicaState {
 pub struct Health {
     /// The state.
     pub state: ReplicaState,
-    /// What the copy lacks.
+    /// The counts of the files that the copy lacks.
     pub lacks: Lacks,
     /// Whether it lacks files, and its target or some node is too old to count them.
     pub lacks_uncounted: bool,

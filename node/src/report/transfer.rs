@@ -130,7 +130,7 @@ pub struct TargetReport {
     /// The snapshot with which a repair has compared it, if that is not the current one. The next stream must start there.
     #[serde(default)]
     pub compared: Option<SnapshotId>,
-    /// What it leaves out.
+    /// Its exclusions.
     #[serde(default)]
     pub exclude: Exclusions,
     /// Whether the directory can take a copy. Older versions do not tell.
@@ -177,7 +177,7 @@ impl std::fmt::Display for FlawedFile {
 pub struct FlawedFile {
     /// The path within the copy. Unprintable bytes are escaped, and a long path is shortened.
     pub path: String,
-    /// What is wrong.
+    /// The reason.
     pub reason: String,
 }
 

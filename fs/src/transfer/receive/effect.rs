@@ -55,9 +55,9 @@ pub(super) const ASIDE_PREFIX: &str = ".pulsar-receive.aside";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Tally {
-    /// What it asks the next stream for.
+    /// The lacks that it reports for the next stream.
     pub lacks: Lacks,
-    /// What its files lack for good.
+    /// The counts of the files whose owners or attributes the target refuses.
     pub refused: Refused,
     /// The number of names that receivers have moved aside.
     pub moved_aside: u64,
