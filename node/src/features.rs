@@ -11,7 +11,7 @@ use std::time::Duration;
 const ASK_AGAIN: Duration = Duration::from_secs(10);
 
 impl Node {
-    /// Raises the level as far as the nodes allow. A cluster that uses no snapshots stops at the usual level.
+    /// Raises the level as far as the nodes allow.
     ///
     /// # Errors
     /// If it stays below this one.
@@ -20,7 +20,7 @@ impl Node {
         loop {
             let config = self.config();
             let is_enough = config.level >= level;
-            if config.level >= level.max(config.level.goal()) || is_enough && config.nodes.values().any(|node| !node.up) {
+            if config.level >= Level::OWN || is_enough && config.nodes.values().any(|node| !node.up) {
                 return Ok(());
             }
             let facts = self.ask::<NodeFacts>(&Vec::from_iter(config.up()), ()).await;
@@ -38,6 +38,7 @@ impl Node {
                 Level::CALLS => "a version that knows 'pulsar kv'",
                 Level::SNAPSHOTS => "a version that knows snapshots",
                 Level::HOLDS => "a version that knows holds and replicas with roles",
+                Level::SHARING => "a version that keeps its cache across hand-overs",
                 _ => "a version that knows reserves",
             };
             bail!("this needs {version} on all nodes; upgrade or start {}", behind.join(", "));
@@ -47,7 +48,7 @@ impl Node {
     pub(crate) async fn raise_level_soon(self: Arc<Self>) {
         let mut views = self.cluster().view();
         // A busy node may miss a question, and the configuration may then stay the same for months.
-        while self.require(Level::USUAL).await.is_err()
+        while self.require(Level::OWN).await.is_err()
             && !matches!(tokio::time::timeout(ASK_AGAIN, views.changed()).await, Ok(Err(_)))
         {}
     }

@@ -29,16 +29,10 @@ impl Level {
     pub const SNAPSHOTS: Level = Level(8);
     /// Snapshots have holds and dates of expiry, replicas have roles, and a restore points back at old blocks.
     pub const HOLDS: Level = Level(9);
-    /// The daemons raise the level up to this one by themselves. The next one waits for its first use.
-    pub const USUAL: Level = Level::CALLS;
+    /// Token messages say which blocks have changed, and large writes send their data before they have the token.
+    pub const SHARING: Level = Level(10);
     /// The level of this program.
-    pub const OWN: Level = Level::HOLDS;
-
-    /// The level up to which the daemons raise this one by themselves.
-    #[must_use]
-    pub fn goal(self) -> Level {
-        if self > Level::USUAL { Level::OWN } else { Level::USUAL }
-    }
+    pub const OWN: Level = Level::SHARING;
 
     /// The level after this one.
     #[must_use]

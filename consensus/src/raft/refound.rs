@@ -95,8 +95,8 @@ pub fn refound(saved: &Saved, me: NodeId) -> Result<Batch, RaftError> {
     }
     config.go_on_with(me);
     config.nodes.entry(me).and_modify(|node| node.memory = saved.memory);
-    // The lost majority may have taken its first snapshot. Each release that knows the usual level also knows snapshots.
-    if config.level >= Level::USUAL {
+    // The lost majority may have taken its first snapshot. Each release that knows calls also knows snapshots.
+    if config.level >= Level::CALLS {
         config.level = config.level.max(Level::SNAPSHOTS);
     }
     skip_numbers(config);
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn survivors_skip_even_the_first_snapshot() {
-        let config = Config { level: Level::USUAL, ..test_config(3, 2, 1 << 14) };
+        let config = Config { level: Level::CALLS, ..test_config(3, 2, 1 << 14) };
         let batch = refound(&with_config(&Saved::default(), config).unwrap(), NodeId(1)).unwrap();
         let config = decode_machine(&batch.snapshot.unwrap().machine).unwrap().config;
         assert_eq!(config.snapshots_of(cluster::FsId(1)).made.0, CUTS);

@@ -33,7 +33,7 @@ impl World {
         // A disk that hung during the sync has left its mirrors, and must catch up first.
         self.until("all copies are in sync", World::in_sync).await?;
         self.nodes.iter().for_each(|machine| *machine.host.level.lock() = Level::OWN);
-        self.until("the cluster has the newest level", |w| w.config().is_some_and(|config| config.level >= Level::USUAL)).await?;
+        self.until("the cluster has the newest level", |w| w.config().is_some_and(|config| config.level >= Level::OWN)).await?;
         // The last fault of a disk may have a while to go.
         for device in self.nodes.iter().flat_map(|machine| machine.bay.all()) {
             device.disk.clear_faults();
