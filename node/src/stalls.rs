@@ -7,7 +7,7 @@ use crate::questions::{HoldersReply, NodeFacts};
 use crate::report::events::Kind;
 use crate::report::status::Problem;
 use crate::report::status::stalls::{Awaited, Motion, Names, STALL, Sample, Stall, Wait, Waiter, Watch};
-use cluster::{Channel, DiskId, Instant, Layer, NodeId, VecMap, View};
+use cluster::{Channel, DiskId, FsId, Instant, Layer, NodeId, VecMap, View};
 use mirror::Backlog;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -45,7 +45,7 @@ pub(crate) struct Stalls(Mutex<Known>);
 #[derive(Default)]
 struct Known {
     own: Option<(Instant, Progress)>,
-    is_held_up: bool,
+    held_up: VecMap<FsId, Duration>,
     missed_tokens: Vec<ObjectId>,
     holders: Vec<(ObjectId, NodeId)>,
     /// The last answer of each node that is up, with its time.
@@ -98,9 +98,10 @@ impl Node {
         self.describe(&[Stall { waiter: Waiter::Threads, on: Awaited::Itself, idle }], &[])
     }
 
-    /// Whether programs on this node wait for a disk or for another node. That begins long before a stall shows in the status.
-    pub fn is_held_up(&self) -> bool {
-        self.stalls.0.lock().is_held_up
+    /// The file systems in which programs on this node wait for a disk or for another node, each with the longest wait. That begins
+    /// long before a stall shows in the status.
+    pub fn held_up(&self) -> VecMap<FsId, Duration> {
+        self.stalls.0.lock().held_up.clone()
     }
 
     /// The holders of those tokens that this node manages.
@@ -130,7 +131,8 @@ impl Node {
             None if was_stalled => self.events().add(Kind::Stall, false, "the work of this node advances again"),
             _ => {}
         }
-        known.is_held_up = watch.is_held_up(now);
+        let config = self.config();
+        known.held_up = config.filesystems.keys().filter_map(|fs| Some((*fs, watch.held_up(now, &config, *fs)?))).collect();
         known.missed_tokens = watch.missed_tokens(now);
         known.own = Some((now, progress));
     }
@@ -165,7 +167,8 @@ impl Node {
         let mut waits = BTreeMap::new();
         let mut add = |waiter, on, steps| waits.insert(waiter, Wait { on, steps });
         add(Waiter::Threads, Awaited::Itself, calls.thread_steps);
-        for (number, (name, trace)) in calls.waiting {
+        let places = calls.waiting.iter().filter_map(|(number, (_, fs, _))| Some((*number, (*fs)?))).collect();
+        for (number, (name, _, trace)) in calls.waiting {
             add(Waiter::Call(number, name), Awaited::Cause(trace.cause), trace.steps);
         }
         // Outside the majority, the other work waits for the majority alone, and the status says so.
@@ -195,7 +198,7 @@ impl Node {
         }
         let cleared =
             self.stalls.0.lock().others.values().map(|(_, other)| other.cleared).fold(backlog.cleared, u64::wrapping_add);
-        Sample { waits, oldest_done: calls.oldest_done, disks: self.motions(&view, backlog, strides), cleared }
+        Sample { waits, places, oldest_done: calls.oldest_done, disks: self.motions(&view, backlog, strides), cleared }
     }
 
     fn recovery_awaits(&self, view: &View) -> Option<Awaited> {

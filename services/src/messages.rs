@@ -10,11 +10,11 @@ use crate::Name;
 use crate::checkpoints::report::{Inside, Phase};
 use crate::kv::report::Usage;
 use crate::reason::Reason;
-use crate::spec::Spec;
+use crate::spec::{Address, Spec};
 use crate::troupes::report::Roster;
 use cluster::Instant;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The right to run a seat's programs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,9 +27,6 @@ pub struct Permit {
     pub is_calm: bool,
     /// Whether the daemon is about to restart. Otherwise its end is a crash.
     pub expects_restart: bool,
-    /// Whether calls on this node wait for a disk or for another node. No restart could help a service that suffers from that.
-    #[serde(default)]
-    pub is_stalled: bool,
 }
 
 /// Whether a service may run.
@@ -110,6 +107,8 @@ pub struct Orders {
     pub spares_from: Option<usize>,
     /// The [`Failures::late`] of the earlier terms.
     pub late: BTreeMap<Name, u32>,
+    /// The members whose files wait for a disk or for another node. No restart could help them. The daemon adds these.
+    pub stalled: BTreeSet<Name>,
 }
 
 impl Orders {
@@ -188,7 +187,9 @@ pub struct Progress {
     pub users: BTreeMap<Name, BTreeMap<String, u32>>,
     /// The last [`Member::reload`] of each service that has ended, with the end of a sentence about its failure.
     pub reloads: BTreeMap<Name, (Edition, Result<(), String>)>,
-    /// Whether the keeper knows [`crate::spec::Care`], maintenance and reloads. An older one would ignore them.
+    /// The addresses of each service that runs.
+    pub addresses: BTreeMap<Name, Vec<Address>>,
+    /// Whether the keeper knows [`crate::spec::Care`], maintenance, reloads and new addresses. An older one would ignore them.
     pub takes_care: bool,
     /// The figures of a partition, once it serves calls.
     pub usage: Option<Usage>,

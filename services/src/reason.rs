@@ -55,6 +55,7 @@ reasons! {
         AboutToStart = "is about to start",
         NotReady = "is not ready yet",
         FailsCheck = "is not ready, because its check fails",
+        HeldUp = "fails its check, which does not count while its files wait for a disk or another node",
         Maintained = "is in maintenance",
         Stopping = "is stopping",
         Stopped = "is stopped",

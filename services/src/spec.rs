@@ -264,7 +264,7 @@ impl Spec {
         let keys = [
             ("command", true, self.command == other.command),
             ("unit", true, self.unit == other.unit),
-            ("ip", true, self.ip == other.ip),
+            ("ip", self.is_kept() || other.is_kept(), self.ip == other.ip),
             ("dir", true, self.dirs().eq(other.dirs())),
             ("with", true, self.with == other.with),
             ("user", true, self.user() == other.user()),

@@ -584,8 +584,8 @@ pub trait Disk: Any + Send + Sync {
     /// The file system's mirrors, with their sizes in blocks. Block 0 of the first one is the superblock.
     fn mirrors(&self) -> Vec<(cluster::MirrorId, u32)>;
 
-    /// The node's table of calls that wait, if it has one.
-    fn calls(&self) -> Option<&Arc<crate::calls::Calls>> {
+    /// The node's table of calls that wait, if it has one, and the file system of this disk.
+    fn calls(&self) -> Option<(&Arc<crate::calls::Calls>, cluster::FsId)> {
         None
     }
 

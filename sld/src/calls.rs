@@ -6,7 +6,7 @@
 //! Excludes: time. The reader of the samples decides what has waited too long.
 
 use crate::api::ObjectId;
-use cluster::{Instant, MirrorId};
+use cluster::{FsId, Instant, MirrorId};
 use parking_lot::Mutex;
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -83,8 +83,8 @@ pub fn waiting_for<F: Future + Unpin>(cause: Cause, mut future: F) -> impl Futur
 /// The calls of a node at one moment.
 #[derive(Clone, Debug, Default)]
 pub struct Sample {
-    /// The name and the state of each call that waits, by a number that is never reused.
-    pub waiting: BTreeMap<u64, (&'static str, Trace)>,
+    /// The name, the file system and the state of each call that waits, by a number that is never reused.
+    pub waiting: BTreeMap<u64, (&'static str, Option<FsId>, Trace)>,
     /// Grows with each sample, unless a thread stays in [`Calls::on_thread`].
     pub thread_steps: u64,
     /// When the oldest work began that has ended since the last sample: the commit of a write, or the start of a fetch.
@@ -120,16 +120,17 @@ impl Drop for Listed {
 }
 
 impl Calls {
-    /// Lists a call until it ends, or its caller drops it.
+    /// Lists a call until it ends, or its caller drops it. A call without a file system holds up all of them.
     pub fn watch<F: Future + Unpin>(
         self: &Arc<Self>,
         name: &'static str,
+        fs: Option<FsId>,
         mut call: F,
     ) -> impl Future<Output = F::Output> + use<F> {
         let listed = Listed(self.clone(), self.numbers.fetch_add(1, Relaxed));
         let publish = move |trace| {
             let Listed(calls, number) = &listed;
-            calls.now.lock().waiting.insert(*number, (name, trace));
+            calls.now.lock().waiting.insert(*number, (name, fs, trace));
         };
         publish(Trace::default());
         let polls = poll_fn(move |context| {
@@ -182,14 +183,14 @@ mod tests {
     #[tokio::test]
     async fn calls_show_their_innermost_cause() {
         let calls = Arc::new(Calls::default());
-        let traces = || calls.sample().waiting.into_values().map(|(_, trace)| trace).collect::<Vec<_>>();
+        let traces = || calls.sample().waiting.into_values().map(|(.., trace)| trace).collect::<Vec<_>>();
         let (flushed, flush) = oneshot::channel::<()>();
         let call = Box::pin(async {
             let _ = waiting_for(Cause::Space, pin!(waiting_for(Cause::Writes, flush))).await;
             step();
             pending::<()>().await;
         });
-        let task = tokio::spawn(calls.watch("write", call));
+        let task = tokio::spawn(calls.watch("write", None, call));
         yield_now().await;
         assert_eq!(traces(), [Trace { cause: Cause::Writes, steps: 0 }]);
         drop(flushed);

@@ -234,7 +234,7 @@ fn restore(commands: &Commands, settings: &Settings, Left { handed, held, opens,
             mounts.restore(handed, opens, had_locks, held).await;
         });
         let resuming = async {
-            calls.watch("resume the mounts", restoring).await;
+            calls.watch("resume the mounts", None, restoring).await;
             restarts.await;
         };
         tokio::join!(resuming, mounts.replace_holders())

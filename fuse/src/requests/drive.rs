@@ -55,7 +55,7 @@ impl Fuse {
                     thread.killed().await;
                 };
                 let operation: cluster::BoxFuture<'static, ()> = match self.0.fs.disk().calls() {
-                    Some(calls) => Box::pin(calls.watch(name, operation)),
+                    Some((calls, fs)) => Box::pin(calls.watch(name, Some(fs), operation)),
                     None => operation,
                 };
                 let mut stop = self.0.stop.clone();
@@ -95,7 +95,7 @@ macro_rules! operation {
         })
     };
     ($self:ident, $request:ident, $meter:ident, $on_kill:expr, |$cx:ident, $start:ident, $thread:ident| $body:block) => {{
-        let _on_thread = $self.0.fs.disk().calls().map(|calls| calls.on_thread());
+        let _on_thread = $self.0.fs.disk().calls().map(|(calls, _)| calls.on_thread());
         let ($cx, $thread) = ($self.0.for_request(), $request.pid());
         let $start = $cx.cache.begin();
         let running = meters::$meter.begin();

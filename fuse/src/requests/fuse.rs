@@ -199,7 +199,7 @@ impl fuser::Filesystem for Fuse {
     }
 
     fn forget(&self, _request: &Request, ino: INodeNo, lookups: u64) {
-        let _on_thread = self.0.fs.disk().calls().map(|calls| calls.on_thread());
+        let _on_thread = self.0.fs.disk().calls().map(|(calls, _)| calls.on_thread());
         if !self.0.identity.is_root(ino) {
             self.0.cache.forget(ino.0, lookups);
         }

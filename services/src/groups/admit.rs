@@ -18,8 +18,47 @@ impl World {
         World { catalog: catalog.clone(), ..self.clone() }
     }
 
+    /// Whether a service is healthy, or may be: in a maintenance, the administrator can run its unit by hand.
+    fn may_run(&self, service: &Service) -> bool {
+        self.is_ready(&service.name) || self.catalog.maintained.contains(&service.seat)
+    }
+
+    fn require_no_maintenance(&self, Service { name, seat, is_stopped, .. }: &Service) -> Outcome<()> {
+        if !self.catalog.maintained.contains(seat) || *is_stopped {
+            return Ok(());
+        }
+        Err(Failure::new(format!(
+            "service {name} is in maintenance, and this would stop it; run 'pulsar ha maintenance {name} --cancel' or 'pulsar ha stop {name}' first"
+        )))
+    }
+
+    /// Fails if the way to the state `after` would take a service down that runs now.
+    pub(super) fn spare_running(&self, after: &World) -> Outcome<()> {
+        let next = &after.catalog;
+        let is_excused = |lack: &Lack| match lack {
+            Lack::After(other) => next.get(other).is_some_and(|other| after.stopped_before(other).is_none()),
+            _ => false,
+        };
+        for new in next.services.iter().filter(|new| new.kind() == SeatKind::Program) {
+            let Some(old) = self.catalog.get(&new.name).filter(|old| self.may_run(old)) else { continue };
+            // An address that the owner cannot add ends its term.
+            if self.interrupts(old, next) || old.spec.ip != new.spec.ip && self.stopped_before(old).is_none() {
+                self.require_no_maintenance(old)?;
+                after.require_start(new, is_excused)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if a restart of a service would take it down, or one that follows it.
+    pub(crate) fn require_restart(&self, service: &Service, is_excused: impl Fn(&Lack) -> bool) -> Outcome<()> {
+        self.require_no_maintenance(service)?;
+        let restarted = self.catalog.active(&service.seat).skip_while(|other| other.name != service.name);
+        restarted.filter(|other| self.is_ready(&other.name)).try_for_each(|other| self.require_start(other, &is_excused))
+    }
+
     /// Fails if no node could start a service that runs now. `is_excused` accepts the lacks that will pass by themselves.
-    pub(crate) fn require_start(&self, service: &Service, is_excused: impl Fn(&Lack) -> bool) -> Outcome<()> {
+    fn require_start(&self, service: &Service, is_excused: impl Fn(&Lack) -> bool) -> Outcome<()> {
         let mut reasons = Vec::new();
         for (&node, info) in &self.config.nodes {
             let (means, is_owner) = (self.means(node), self.holder(&service.seat) == Some(node));
@@ -92,15 +131,6 @@ impl Services {
                 offer.means.findings.extend(found);
             }
         }
-        let is_excused = |lack: &Lack| match lack {
-            Lack::After(other) => next.get(other).is_some_and(|other| after.stopped_before(other).is_none()),
-            _ => false,
-        };
-        for new in next.services.iter().filter(|new| new.kind() == SeatKind::Program && world.is_ready(&new.name)) {
-            if world.catalog.get(&new.name).is_some_and(|old| world.interrupts(old, next)) {
-                after.require_start(new, is_excused)?;
-            }
-        }
-        Ok(())
+        world.spare_running(&after)
     }
 }

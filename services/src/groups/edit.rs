@@ -16,6 +16,7 @@ use crate::store::{FS_NAME, JOURNALS_NAME, Store, is_reserved};
 use crate::troupes::IMAGE_SUFFIX;
 use crate::{Name, Services, Survey, UnitFault, store};
 use cluster::Incarnation;
+use cluster::config::Level;
 use core::net::SocketAddr;
 use node::admin::find_node;
 use node::failure::{Context, Failure, Outcome};
@@ -40,14 +41,28 @@ pub(super) fn preview(world: &World, change: &Change) -> Outcome<Catalog> {
     let mut next = world.catalog.clone();
     (next.edition, next.retiring) = (Edition(next.edition.0 + 1), BTreeSet::new());
     change(world, &mut next)?;
+    restart_for_addresses(world, &mut next);
     bring_followers(world, &mut next);
     Ok(next)
+}
+
+/// Restarts each service with other addresses, unless it runs well under a keeper that can change them. Older keepers cannot.
+fn restart_for_addresses(world: &World, next: &mut Catalog) {
+    for new in &mut next.services {
+        let can_change = world.is_ready(&new.name)
+            && world.config.level >= Level::HOLDS
+            && world.live(&new.seat).is_some_and(|record| record.progress.takes_care)
+            && !world.catalog.maintained.contains(&new.seat);
+        if !can_change && world.catalog.get(&new.name).is_some_and(|old| old.spec.ip != new.spec.ip) {
+            new.edition = next.edition;
+        }
+    }
 }
 
 /// Moves each group whose owner cannot run a follower that the administrator has just asked for. No owner does that by itself.
 fn bring_followers(world: &World, next: &mut Catalog) {
     let after = world.with(next);
-    for (seat, &(owner, term)) in &world.holders {
+    for (seat, &(owner, term)) in world.holders.iter().filter(|(seat, _)| !after.catalog.maintained.contains(*seat)) {
         let kept = after.reach(owner, seat, |effect| effect <= Effect::NoSeat);
         let is_new = |new: &Service| !world.catalog.active(seat).any(|old| old.name == new.name && old.spec == new.spec);
         let is_lacking =
@@ -283,5 +298,52 @@ impl Services {
             Box::pin(Store::named(&self.node, name).await.context(what)?.remove(is_left)).await.context(what)?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::groups::place::tests::{run_on, world};
+
+    /// The catalog after `pulsar apply` of these keys.
+    fn applied(world: &World, lines: &'static str) -> Catalog {
+        let change: Change = Box::new(|_, next| {
+            for new in crate::groups::catalog::tests::catalog(lines).unwrap().services {
+                next.set(&new.name, &new.spec, None).unwrap();
+            }
+            next.arrange().map_err(|(_, mistake)| Failure::new(mistake.text))
+        });
+        preview(world, &change).unwrap()
+    }
+
+    #[test]
+    fn only_old_keepers_restart_for_addresses() {
+        let mut world = world("a.ip = '::2'");
+        run_on(&mut world, 1, &["a"]);
+        let mut plan = |level, takes_care| {
+            Arc::make_mut(&mut world.config).level = level;
+            world.records.values_mut().for_each(|record| record.progress.takes_care = takes_care);
+            world.catalog.plan_for(&applied(&world, "a.ip = '::3'")).concat()
+        };
+        assert_eq!(plan(Level::HOLDS, true), "change a (ip), without a restart");
+        assert_eq!([plan(Level::HOLDS, false), plan(Level::CALLS, true)], ["change a (ip), and restart it"; 2]);
+    }
+
+    #[test]
+    fn no_change_ends_a_repair() {
+        let mut world = world("a");
+        run_on(&mut world, 1, &["a"]);
+        world.catalog.maintained.insert(world.catalog.services[0].name.clone());
+        // The administrator has stopped the unit, and has started it again.
+        let members = world.records.values_mut().flat_map(|record| record.progress.members.values_mut());
+        members.for_each(|member| member.state = crate::messages::ServiceState::Waiting);
+        let refusal = |lines| world.spare_running(&world.with(&applied(&world, lines))).err().map(|error| error.message);
+        for lines in ["a.env.A = '1'", "a.ip = '::2'", "a.on = 'n2'", "a.with = 'b'\nb"] {
+            assert!(refusal(lines).is_some_and(|text| text.contains("maintenance")), "{lines}");
+        }
+        assert_eq!(refusal("a.check = 'true'"), None);
+        assert!(applied(&world, "a\nb.with = 'a'\nb.on = 'n2'").moves.is_empty());
+        assert!(world.require_restart(&world.catalog.services[0], |_| false).is_err());
     }
 }

@@ -111,7 +111,7 @@ impl Tenure {
             self.warned = Some((first, self.serial));
         }
         let until = if lease_until == Instant(0) { lease_until } else { lease_until + self.grace };
-        Permit { serial: self.serial, until, is_calm: is_calm && !wants_restart, expects_restart, is_stalled: false }
+        Permit { serial: self.serial, until, is_calm: is_calm && !wants_restart, expects_restart }
     }
 
     /// Whether the keeper would keep its programs if the daemon ended now.

@@ -9,17 +9,19 @@ use super::world::World;
 use crate::messages::{Gate, Member, Orders, Progress};
 use crate::reason::Reason;
 use crate::{Means, Name};
-use cluster::{NodeId, VecMap};
+use cluster::{FsId, NodeId, VecMap};
 use node::report::status::node_name;
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long each candidate waits for the one before it.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// The longest pause for an address whose server answers again.
 const PAUSE_WHILE_HEALTHY: Duration = Duration::from_secs(1);
+/// A service without a directory may use any file system, or none. So each stall excuses it, but only for this long.
+const STALL_MAX: Duration = Duration::from_secs(120);
 
 impl World {
     /// Whether a seat begins with an address alone, whose check passes on this node.
@@ -180,7 +182,17 @@ impl World {
             stays_from: has_tried_all.then_some(1),
             spares_from: self.first_follower(seat),
             late: self.records.get(seat).map(|record| record.late_before(basis)).unwrap_or_default(),
+            stalled: BTreeSet::new(),
         })
+    }
+
+    /// See [`Orders::stalled`]. `held_up` has the longest wait in each file system.
+    pub(crate) fn stalled(&self, seat: &Name, held_up: &VecMap<FsId, Duration>) -> BTreeSet<Name> {
+        let suffers = |service: &&Service| match &service.home {
+            Some(home) => service.more_homes.iter().chain([home]).any(|home| held_up.contains_key(&home.fs)),
+            None => held_up.values().any(|time| *time < STALL_MAX),
+        };
+        self.catalog.group(seat).filter(suffers).map(|service| service.name.clone()).collect()
     }
 }
 
@@ -279,6 +291,18 @@ pub(crate) mod tests {
         run_on(&mut world, 1, &["a"]);
         assert_eq!(world.others_for(&a(), NodeId(1)).count(), 0);
         assert_eq!(world.expected_orders(&a()).unwrap().members[0].gate, Gate::Wait(Reason::WaitsFor("b".into())));
+    }
+
+    #[test]
+    fn a_foreign_stall_excuses_no_service() {
+        let mut world = world("a\nb.with = 'a'");
+        let home = |fs| crate::groups::catalog::Home { fs: FsId(fs), mount: "/mnt".into() };
+        (world.catalog.services[0].home, world.catalog.services[0].more_homes) = (Some(home(1)), vec![home(2)]);
+        let stalled = |(fs, seconds)| {
+            let held_up = [(FsId(fs), Duration::from_secs(seconds))].into_iter().collect();
+            String::from_iter(world.stalled(&a(), &held_up).iter().map(Name::as_str))
+        };
+        assert_eq!([(1, 5), (2, 999), (3, 5), (3, 999)].map(stalled), ["ab", "a", "b", ""]);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use super::resident::Residence;
 use super::world::Record;
 use crate::agent::{Services, Stage, is_recovered};
 use crate::checkpoints::companion::Companions;
-use crate::messages::{Directive, Orders, Permit, Progress, Report, ServiceState};
+use crate::messages::{Directive, Orders, Progress, Report, ServiceState};
 use crate::programs::keeper::STUCK;
 use crate::reason::Reason;
 use crate::store::Store;
@@ -259,7 +259,8 @@ impl Seat<'_> {
                 let mut wanted = world.map(|world| {
                     // A store may have taken the name since.
                     let has_keeper = world.catalog.get(self.name).is_none_or(|service| !service.is_resident());
-                    world.orders(self.name, owner, &means, &progress).filter(|_| has_keeper)
+                    let orders = world.orders(self.name, owner, &means, &progress).filter(|_| has_keeper)?;
+                    Some(Orders { stalled: world.stalled(self.name, &services.node.held_up()), ..orders })
                 });
                 if let Some(Some(orders)) = wanted.as_mut().filter(|_| !store::is_within_reach(&services.node.config())) {
                     // No other node could take the seat.
@@ -272,7 +273,6 @@ impl Seat<'_> {
                 let orders = orders.filter(|orders| sent.as_ref() != Some(orders) && yields.is_none());
                 let is_calm = cluster.now() < lease && is_recovered(&cluster.view().borrow());
                 let permit = tenure.permit(lease, is_calm, plan.restarts, *stored.borrow_and_update());
-                let permit = Permit { is_stalled: services.node.is_held_up(), ..permit };
                 if link.directives.try_send(Directive { permit, orders: orders.clone() }).is_ok() {
                     (sent, yields) = (orders.or(sent), yields.or(is_last.then_some(permit.serial)));
                 }

@@ -54,7 +54,8 @@ impl World {
         let is_up = if self.catalog.maintained.contains(&service.seat) {
             self.state_of(service).1 == Reason::Maintained
         } else {
-            self.is_ready(&service.name)
+            let addresses = self.live(&service.seat).and_then(|record| record.progress.addresses.get(&service.name));
+            self.is_ready(&service.name) && addresses.is_none_or(|addresses| *addresses == service.spec.ip)
         };
         is_up && self.expected_orders(&service.seat).is_some_and(|orders| orders.keeps(&service.name))
     }

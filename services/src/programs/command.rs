@@ -42,11 +42,9 @@ impl Services {
         }
         let change: Change = Box::new(move |world, catalog| {
             let service = find(&world.catalog, &own)?;
-            let restarted = world.catalog.active(&service.seat).skip_while(|other| other.name != own);
-            let is_maintained = world.catalog.maintained.contains(&service.seat);
-            for other in restarted.filter(|other| anew && (is_maintained || world.is_ready(&other.name))) {
+            if anew {
                 // The checkpoint may be the cause, and the restart then gives it up.
-                world.require_start(other, |lack| how == Start::Anew && matches!(lack, Lack::Library(_)))?;
+                world.require_restart(service, |lack| how == Start::Anew && matches!(lack, Lack::Library(_)))?;
             }
             let edition = catalog.edition;
             // A slow start must continue.

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - Without a permit, the programs are frozen, the addresses are gone, and nothing starts.
 //! - A service starts only when all before it are ready. One service starts or stops at a time.
-//! - Checks and start times count only while the cluster is calm, and while no stall holds up this node.
+//! - Checks and start times count only while the cluster is calm, and while no stall holds up the service's files.
 //! - In maintenance, nothing is checked, and nothing counts as a failure.
 //! - The failure of a follower restarts no program before it, unless the node is at fault.
 
@@ -11,7 +11,7 @@ use crate::Name;
 use crate::checkpoints::report;
 use crate::messages::{Condition, Directive, Edition, Failures, Gate, Member, Orders, Permit, Progress, Report, ServiceState};
 use crate::reason::Reason;
-use crate::spec::TIME_MAX;
+use crate::spec::{Address, TIME_MAX};
 use cluster::Instant;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -57,6 +57,8 @@ pub enum Input {
     Checked(Name, Result<(), String>),
     /// A reload has ended.
     Reloaded(Name, Edition, Result<(), String>),
+    /// The service has its new addresses, or cannot get them.
+    Readdressed(Name, Result<(), Reason>),
     /// The service has no process and no address any more.
     Gone(Name),
 }
@@ -72,8 +74,11 @@ pub enum Action {
     Start(Box<Member>),
     /// Run a check within this time, and answer with `Checked`. The flag says whether its errors belong into the log.
     Check(Name, String, Duration, bool),
-    /// Start or adopt the unit of a service whose maintenance has ended, and answer with `Started` or `Exited`.
-    Resume(Name),
+    /// Start or adopt the unit of a service whose maintenance has ended, and answer with `Started` or `Exited`. The line runs
+    /// before a start.
+    Resume(Name, Option<String>),
+    /// Give a service these addresses and no others, and answer with `Readdressed`.
+    Readdress(Name, Vec<Address>),
     /// Reload a service within this time, with this line or through systemd, and answer with `Reloaded`.
     Reload(Name, Edition, Option<String>, Duration),
     /// Ask a service to end, with this line or in the usual way, and answer with `Gone`.
@@ -121,11 +126,27 @@ struct Run {
     misses: u32,
     /// The result of the last failed check.
     miss: Option<String>,
+    /// Whether its last check has failed without counting.
+    is_excused: bool,
+    addresses: Vec<Address>,
+    /// The addresses that the shell is putting in their place.
+    next_addresses: Option<Vec<Address>>,
     must_end: bool,
     has_exited: bool,
     /// Whether its program has ended during a maintenance, or has never begun. The administrator may run the unit by hand.
     is_idle: bool,
     failure: Option<Reason>,
+}
+
+impl Run {
+    fn awaits_resume(&self) -> bool {
+        self.is_idle && !self.member.is_maintained
+    }
+
+    /// Whether the services behind it may start.
+    fn is_ready(&self) -> bool {
+        self.phase == Phase::Ready && !self.must_end && !self.awaits_resume()
+    }
 }
 
 /// The state of a keeper.
@@ -212,11 +233,12 @@ impl Keeper {
         }
         self.watch(&mut out);
         self.has_served |= self.runs.first().is_some_and(|run| run.phase == Phase::Ready);
-        if !self.is_frozen {
+        self.doom();
+        if self.is_calm() {
             self.resume(&mut out);
         }
-        self.doom();
         if !self.is_frozen {
+            self.readdress(&mut out);
             self.stop_next(&mut out);
             self.start_next(&mut out);
         }
@@ -229,9 +251,10 @@ impl Keeper {
 
     fn pass_time(&mut self, now: Instant) {
         let passed = now.since(std::mem::replace(&mut self.now, now));
-        let (is_calm, is_stalled) = (self.is_calm(), self.permit.is_stalled);
+        let is_calm = self.is_calm();
         self.calm += if is_calm { passed } else { Duration::ZERO };
         for run in &mut self.runs {
+            let is_stalled = self.orders.stalled.contains(&run.member.name);
             if let Check::Running { counts, since } = &mut run.check {
                 let may_suffer = run.member.spec.dir.is_some() || self.calm - *since >= CHECK_SLOW;
                 *counts &= is_calm && !run.member.is_maintained && !(is_stalled && may_suffer);
@@ -286,6 +309,16 @@ impl Keeper {
             Input::Unreachable(name, why) => self.fail(&name, why, false, out),
             Input::Checked(name, result) => self.checked(&name, result, out),
             Input::Reloaded(name, edition, result) => _ = self.reloads.insert(name, (edition, result)),
+            Input::Readdressed(name, result) => {
+                if let Some(run) = self.run(&name)
+                    && let Some(next) = run.next_addresses.take()
+                {
+                    match result {
+                        Ok(()) => run.addresses = next,
+                        Err(why) => self.fail(&name, why, false, out),
+                    }
+                }
+            }
             Input::Gone(name) => self.runs.retain(|run| run.member.name != name),
         }
     }
@@ -319,6 +352,7 @@ impl Keeper {
         let calm = self.calm;
         let Some(run) = self.run(name) else { return };
         let Check::Running { counts, .. } = run.check else { return };
+        run.is_excused = result.is_err() && !counts;
         match result {
             Ok(()) => {
                 run.misses = 0;
@@ -377,7 +411,7 @@ impl Keeper {
                     out.push(Action::Kill(name.clone()));
                 }
                 // The followers need their addresses too.
-                Phase::Starting if run.member.is_maintained && run.is_idle => run.phase = Phase::Ready,
+                Phase::Starting if run.is_idle => run.phase = Phase::Ready,
                 Phase::Starting
                     if is_done || !is_restoring && spec.check.is_none() && (spec.command.is_empty() || has_settled) =>
                 {
@@ -393,10 +427,11 @@ impl Keeper {
             let is_due = is_calm
                 && !is_done
                 && !run.member.is_maintained
+                && !run.is_idle
                 && !run.must_end
                 && matches!(run.check, Check::Due(at) if at <= calm);
             if let (true, Phase::Starting | Phase::Ready, Some(line)) = (is_due, run.phase, &spec.check) {
-                run.check = Check::Running { counts: !(self.permit.is_stalled && spec.dir.is_some()), since: calm };
+                run.check = Check::Running { counts: !(self.orders.stalled.contains(name) && spec.dir.is_some()), since: calm };
                 // The checks of a slow start would push the program's own lines out of sight.
                 out.push(Action::Check(
                     name.clone(),
@@ -409,14 +444,26 @@ impl Keeper {
         late.into_iter().for_each(|(name, why)| self.fail(&name, why, true, out));
     }
 
-    /// Takes the programs back whose maintenance has ended. A unit that the administrator has started keeps running.
+    /// Takes the programs back whose maintenance has ended, in their order. A unit that the administrator has started keeps running.
     fn resume(&mut self, out: &mut Vec<Action>) {
-        for run in self.runs.iter_mut().filter(|run| run.is_idle && !run.member.is_maintained && !run.must_end) {
-            if run.member.spec.unit.is_some() {
-                (run.is_idle, run.phase, run.began, run.misses) = (false, Phase::Launching, self.calm, 0);
-                out.push(Action::Resume(run.member.name.clone()));
-            } else {
-                run.must_end = true;
+        let is_next = |run: &&mut Run| run.awaits_resume() && run.phase == Phase::Ready && !run.must_end;
+        let first = self.runs.iter_mut().find(|run| !run.is_ready());
+        let Some(run) = first.filter(is_next).filter(|run| run.member.gate == Gate::Open) else { return };
+        if run.member.spec.unit.is_some() {
+            (run.is_idle, run.phase, run.began, run.misses) = (false, Phase::Launching, self.calm, 0);
+            out.push(Action::Resume(run.member.name.clone(), run.member.spec.care.before_start.clone()));
+        } else {
+            run.must_end = true;
+            self.doom();
+        }
+    }
+
+    /// Changes the addresses of the services that keep running.
+    fn readdress(&mut self, out: &mut Vec<Action>) {
+        for run in self.runs.iter_mut().filter(|run| !run.must_end && !run.member.is_maintained) {
+            if run.next_addresses.is_none() && run.addresses != run.member.spec.ip {
+                run.next_addresses = Some(run.member.spec.ip.clone());
+                out.push(Action::Readdress(run.member.name.clone(), run.member.spec.ip.clone()));
             }
         }
     }
@@ -458,17 +505,12 @@ impl Keeper {
 
     /// The first service in the orders that is not ready.
     fn first_unready(&self) -> Option<&Member> {
-        let is_ready =
-            |name: &Name| self.runs.iter().any(|run| run.member.name == *name && run.phase == Phase::Ready && !run.must_end);
+        let is_ready = |name: &Name| self.runs.iter().any(|run| run.member.name == *name && run.is_ready());
         self.orders.members.iter().find(|member| !is_ready(&member.name))
     }
 
     fn start_next(&mut self, out: &mut Vec<Action>) {
-        if self.has_given_up
-            || self.now < self.paused_until
-            || !self.is_calm()
-            || self.runs.iter().any(|run| run.must_end || run.phase != Phase::Ready)
-        {
+        if self.has_given_up || self.now < self.paused_until || !self.is_calm() || !self.runs.iter().all(Run::is_ready) {
             return;
         }
         let Some(member) = self.first_unready().filter(|member| member.gate == Gate::Open).cloned() else { return };
@@ -479,12 +521,15 @@ impl Keeper {
         self.runs.push(Run {
             is_idle: member.is_maintained && member.spec.has_program(),
             limit: member.spec.start_time().saturating_mul(factor).min(TIME_MAX),
+            addresses: member.spec.ip.clone(),
+            next_addresses: None,
             member,
             phase: Phase::Launching,
             began: self.calm,
             check: Check::Due(self.calm),
             misses: 0,
             miss: None,
+            is_excused: false,
             must_end: false,
             has_exited: false,
             failure: None,
@@ -508,6 +553,7 @@ impl Keeper {
             is_leaving: self.is_leaving,
             has_served: self.has_served,
             reloads: self.reloads.clone(),
+            addresses: self.runs.iter().map(|run| (run.member.name.clone(), run.addresses.clone())).collect(),
             takes_care: true,
             users: BTreeMap::new(),
             usage: None,
@@ -526,10 +572,13 @@ impl Keeper {
             Some(Run { must_end: true, .. }) => (ServiceState::Waiting, Reason::Stopping),
             Some(Run { phase: Phase::Launching, is_idle: true, .. }) => (ServiceState::Starting, Reason::NotReady),
             Some(run @ Run { is_idle: true, .. }) => {
-                (ServiceState::Waiting, if run.member.is_maintained { Reason::Maintained } else { Reason::AboutToStart })
+                (ServiceState::Waiting, if run.member.is_maintained { Reason::Maintained } else { self.why_down(name) })
             }
             Some(run) if run.member.is_maintained => {
                 (if run.phase == Phase::Ready { ServiceState::Running } else { ServiceState::Starting }, Reason::Maintained)
+            }
+            Some(Run { phase, is_excused: true, .. }) if self.orders.stalled.contains(name) => {
+                (if *phase == Phase::Ready { ServiceState::Running } else { ServiceState::Starting }, Reason::HeldUp)
             }
             Some(Run { phase: Phase::Ready, .. }) => (ServiceState::Running, Reason::None),
             Some(run) if run.misses > 0 && !run.member.spec.has_program() => (ServiceState::Starting, Reason::FailsCheck),

@@ -3,6 +3,7 @@
 use crate::groups::catalog::Service;
 use crate::groups::world::World;
 use crate::messages::ServiceState;
+use crate::reason::Reason;
 use crate::spec::Fence;
 use node::report::status::{Level, Problem, ServiceStatus, node_name};
 
@@ -46,6 +47,12 @@ impl World {
                     format!("look for the cause in 'dmesg' on {node}; if you reboot {node}, the service moves"),
                 ))
             }
+            (ServiceState::Running, _) if self.state_of(service).1 == Reason::HeldUp => Some(Problem {
+                code: "service_failing".into(),
+                level: Level::Warning,
+                what,
+                action: "mend the other problems of 'pulsar status'; a restart cannot help".into(),
+            }),
             (ServiceState::Running, Some(why)) if failures > FAILURES_USUAL => {
                 Some(failing(Level::Warning, format!("service {name} runs after {failures} failures; at last it {why}")))
             }

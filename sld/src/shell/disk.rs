@@ -889,8 +889,8 @@ impl Disk for PulsarDisk {
         self.shared.mirrors()
     }
 
-    fn calls(&self) -> Option<&Arc<Calls>> {
-        Some(&self.shared.node.calls)
+    fn calls(&self) -> Option<(&Arc<Calls>, FsId)> {
+        Some((&self.shared.node.calls, self.shared.fs))
     }
 
     fn set_upcalls(&self, upcalls: Arc<dyn Upcalls>) {

@@ -97,7 +97,7 @@ impl DiskShared {
                 disk.give_up(&tokens);
             });
         });
-        self.node.spawn(self.node.calls.watch("revoke", revoking));
+        self.node.spawn(self.node.calls.watch("revoke", Some(self.fs), revoking));
         false
     }
 

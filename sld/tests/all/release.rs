@@ -63,10 +63,10 @@ async fn writers_outwait_a_lost_coordinator() {
 /// Checks that a writer waits for a minute. Returns the causes that it has named, without repetitions.
 async fn causes_of_writer(world: &World) -> Vec<Cause> {
     let (disk, calls, mut causes) = (world.disk(1), world.n(1).sld.calls(), Vec::new());
-    let mut write = pin!(calls.watch("write", Box::pin(disk.alloc(Use::Data, None, 1))));
+    let mut write = pin!(calls.watch("write", None, Box::pin(disk.alloc(Use::Data, None, 1))));
     let sampled = poll_fn(|context| {
         let polled = write.as_mut().poll(context);
-        causes.extend(calls.sample().waiting.into_values().map(|(_, trace)| trace.cause));
+        causes.extend(calls.sample().waiting.into_values().map(|(.., trace)| trace.cause));
         polled
     });
     assert!(timeout(Duration::from_secs(60), sampled).await.is_err());

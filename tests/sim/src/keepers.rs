@@ -202,7 +202,11 @@ impl Floor {
                     (Input::Started(member.name), 300)
                 }
                 Action::Check(name, ..) => (Input::Checked(name, Ok(())), 100),
-                Action::Resume(name) => (Input::Started(name), 300),
+                Action::Resume(name, _) => (Input::Started(name), 300),
+                Action::Readdress(name, addresses) => {
+                    keeper.programs.entry(name.clone()).and_modify(|member| member.spec.ip = addresses);
+                    (Input::Readdressed(name, Ok(())), 100)
+                }
                 Action::Reload(name, edition, ..) => (Input::Reloaded(name, edition, Ok(())), 100),
                 Action::Stop(name, _) => (Input::Gone(name), 1500),
                 Action::Kill(name) => (Input::Gone(name), 20),

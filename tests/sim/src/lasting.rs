@@ -97,7 +97,7 @@ impl Program {
     async fn call<T>(&self, what: &'static str, call: impl Future<Output = fs::Result<T>>) -> fs::Result<T> {
         self.diary.lock().call = Some((what, Instant::now()));
         // A mount lists each request in the same way.
-        let result = self.calls.watch(what, Box::pin(call)).await;
+        let result = self.calls.watch(what, None, Box::pin(call)).await;
         let mut diary = self.diary.lock();
         diary.call = None;
         if let Err(error @ (FsError::NoSpace | FsError::Disk(sld::DiskError::NoSpace))) = &result {

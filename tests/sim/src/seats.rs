@@ -22,11 +22,13 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The files that the administrator applies. They move services between groups, and addresses between services.
-const FILES: [&str; 3] = [
+/// The files that the administrator applies. They move services between groups, and addresses between services. The last one
+/// differs from the first only in addresses.
+const FILES: [&str; 4] = [
     "a = { ip = '::2' }\nb = { ip = '::3', check = 'true', with = 'a' }\nc = { command = 'true', after = 'b' }",
     "a = { ip = '::3', apart = 'c' }\nb = { ip = '::2', check = 'true' }\nc = { command = 'true', with = 'b', reload = 'true' }",
     "b = { command = 'true' }\nc = { ip = '::2', on = 'n2, n1, n3' }\na = { ip = '::3', with = 'c' }",
+    "a = { ip = ['::2', '::4'] }\nb = { ip = '::3', check = 'true', with = 'a' }\nc = { command = 'true', after = 'b' }",
 ];
 const NAMES: [&str; 3] = ["a", "b", "c"];
 /// The time for all services to run again. After many failures, the attempts are a minute apart.
@@ -156,7 +158,7 @@ impl<'a> Run<'a> {
         let name = NAMES[rng.below(3) as usize].parse().expect("the name is valid");
         let other = format!("n{}", 1 + rng.below(self.services.len() as u64));
         let order = match rng.below(10) {
-            0 | 1 => apply(FILES[rng.below(3) as usize]),
+            0 | 1 => apply(FILES[rng.below(FILES.len() as u64) as usize]),
             2 => Order::Move(name, rng.percent(50).then_some(other)),
             3 => Order::Stop(name),
             4 => Order::Start(name),
@@ -283,7 +285,7 @@ impl<'a> Run<'a> {
     async fn calm_down(&mut self) -> Result<(), String> {
         self.heal().await?;
         // These fail while a service that they need is stopped, or pauses after its failures.
-        let file = FILES[self.world.rng.below(3) as usize];
+        let file = FILES[self.world.rng.below(FILES.len() as u64) as usize];
         for name in NAMES {
             let _ = self.order(0, Order::Maintain { name: name.parse()?, cancel: true }).await;
         }

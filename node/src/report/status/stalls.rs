@@ -13,7 +13,7 @@
 
 use super::{Level, Problem, Status, answer, layer_name, list, node_name};
 use cluster::config::{Config, MemberState};
-use cluster::{DiskId, Instant, Layer, MirrorId, NodeId, VecMap, VecSet};
+use cluster::{DiskId, FsId, Instant, Layer, MirrorId, NodeId, VecMap, VecSet};
 use sld::ObjectId;
 use sld::calls::Cause;
 use std::collections::{BTreeMap, BTreeSet};
@@ -93,6 +93,8 @@ pub struct Motion {
 pub struct Sample {
     /// Every wait.
     pub waits: BTreeMap<Waiter, Wait>,
+    /// The file system of each call that has one, by its number.
+    pub places: BTreeMap<u64, FsId>,
     /// When the oldest write or fetch began that has ended since the last sample.
     pub oldest_done: Option<Instant>,
     /// The disks of the cluster.
@@ -127,6 +129,7 @@ pub struct Stall {
 #[derive(Debug, Default)]
 pub struct Watch {
     records: BTreeMap<Waiter, Record>,
+    places: BTreeMap<u64, FsId>,
     /// For each recent sample with slow work: its time, and the start of the oldest such work.
     slow: Vec<(Instant, Instant)>,
     /// The last sample of each disk, with the time of its last reply.
@@ -144,6 +147,7 @@ impl Watch {
     /// Takes the next sample.
     pub fn observe(&mut self, now: Instant, sample: Sample) {
         let (before, creeping) = (std::mem::take(&mut self.records), self.creeping(now, sample.disks));
+        self.places = sample.places;
         if std::mem::replace(&mut self.cleared, sample.cleared) < sample.cleared {
             self.cleared_at = Some(now);
         }
@@ -200,16 +204,21 @@ impl Watch {
         self.slow.iter().map(|(_, began)| now.since(*began)).max()
     }
 
-    /// Whether work that programs wait for has made no step for a moment, because of a disk or another node.
-    pub fn is_held_up(&self, now: Instant) -> bool {
-        self.records.iter().any(|(waiter, record)| {
-            let is_outside = match waiter {
-                Waiter::DiskWrites(_) | Waiter::MirrorWrites(_) => true,
-                Waiter::Call(..) => record.wait.on != Awaited::Cause(Cause::Unnamed),
-                _ => false,
-            };
-            is_outside && now.since(record.stepped) >= HELD_UP
-        })
+    /// For how long work on a file system has made no step, because of a disk or another node. `None` for less than a moment.
+    pub fn held_up(&self, now: Instant, config: &Config, fs: FsId) -> Option<Duration> {
+        let concerns = |waiter: &Waiter, on| match waiter {
+            Waiter::DiskWrites(disk) => {
+                let mut copies = config.mirrors.values().filter(|info| info.fs == fs).flat_map(|info| &info.members);
+                copies.any(|copy| copy.disk == *disk && !matches!(copy.state, MemberState::Stale { .. }))
+            }
+            Waiter::MirrorWrites(mirror) => config.mirrors.get(mirror).is_some_and(|info| info.fs == fs),
+            Waiter::Call(number, _) => {
+                on != Awaited::Cause(Cause::Unnamed) && self.places.get(number).is_none_or(|own| *own == fs)
+            }
+            _ => false,
+        };
+        let late = self.records.iter().filter(|(_, record)| now.since(record.stepped) >= HELD_UP);
+        late.filter(|(waiter, record)| concerns(waiter, record.wait.on)).map(|(_, record)| now.since(record.stepped)).max()
     }
 
     /// The tokens that calls have waited for so long that the node should ask who holds them.
@@ -532,5 +541,26 @@ mod tests {
                 "on node n1, the call 'fsync' (and 1 more) has made no progress for 12 s: it waits for the token of inode 77, which node n3 holds"
             ]
         );
+    }
+
+    #[test]
+    fn waits_hold_up_only_their_file_system() {
+        let mut config = three();
+        config.mirrors = [1, 2]
+            .map(|id| {
+                let members = vec![cluster::config::Member { disk: DiskId(id), base: 0, state: MemberState::InSync }];
+                (MirrorId(id), cluster::config::MirrorInfo { fs: FsId(id), blocks: 1, members })
+            })
+            .into_iter()
+            .collect();
+        let held_up = |wait| {
+            let mut watch = Watch::default();
+            watch.observe(at(0), Sample { waits: [wait].into(), places: [(1, FsId(2))].into(), ..Sample::default() });
+            [1, 2].map(|fs| watch.held_up(at(5), &config, FsId(fs)).map(|time| time.as_secs()))
+        };
+        let itself = Wait { on: Awaited::Itself, steps: 0 };
+        let writes = [Waiter::DiskWrites(DiskId(2)), Waiter::MirrorWrites(MirrorId(2))].map(|waiter| (waiter, itself));
+        assert_eq!([writes[0], writes[1], call(1, Cause::Writes, 0)].map(held_up), [[None, Some(5)]; 3]);
+        assert_eq!([call(2, Cause::Cluster, 0), call(1, Cause::Unnamed, 0)].map(held_up), [[Some(5); 2], [None; 2]]);
     }
 }

@@ -11,7 +11,6 @@ struct Bench {
     members: Vec<Member>,
     /// The orders without their members.
     rules: Orders,
-    is_stalled: bool,
     is_calm: bool,
     is_healthy: bool,
     obeys: bool,
@@ -40,24 +39,15 @@ impl Bench {
         };
         let members = names.iter().map(member).collect();
         let (keeper, now) = (Keeper::new(Instant(0)), Instant(0));
-        Bench {
-            keeper,
-            now,
-            members,
-            rules: Orders::default(),
-            is_stalled: false,
-            is_calm: true,
-            is_healthy: true,
-            obeys: true,
-            done: Vec::new(),
-        }
+        Bench { keeper, now, members, rules: Orders::default(), is_calm: true, is_healthy: true, obeys: true, done: Vec::new() }
     }
 
     fn step(&mut self, input: Input) {
         for action in self.keeper.step(self.now, input) {
             let (word, answer) = match action {
                 Action::Start(member) => (format!("+{}", member.name), Some(Input::Started(member.name))),
-                Action::Resume(name) => (format!("={name}"), Some(Input::Started(name))),
+                Action::Resume(name, _) => (format!("={name}"), Some(Input::Started(name))),
+                Action::Readdress(name, _) => (format!("@{name}"), self.obeys.then_some(Input::Readdressed(name, Ok(())))),
                 Action::Reload(name, edition, ..) => (format!("~{name}"), Some(Input::Reloaded(name, edition, Ok(())))),
                 Action::Stop(name, _) => (format!("-{name}"), self.obeys.then_some(Input::Gone(name))),
                 Action::Kill(name) => (format!("!{name}"), self.obeys.then_some(Input::Gone(name))),
@@ -76,8 +66,7 @@ impl Bench {
     fn pass(&mut self, seconds: u32) -> String {
         for _ in 0..seconds * 10 {
             self.now = self.now + STEP;
-            let permit =
-                Permit { until: self.now + 30 * STEP, is_calm: self.is_calm, is_stalled: self.is_stalled, ..Permit::default() };
+            let permit = Permit { until: self.now + 30 * STEP, is_calm: self.is_calm, ..Permit::default() };
             self.step(Input::Directive(Directive {
                 permit,
                 orders: Some(Orders { members: self.members.clone(), ..self.rules.clone() }),
@@ -229,12 +218,13 @@ fn a_failing_follower_restarts_only_itself() {
 fn a_stall_counts_against_no_service() {
     let mut bench = Bench::new(&["a"], Some("true"));
     bench.members[0].spec.dir = Some("/mnt".into());
-    (bench.is_stalled, bench.is_healthy) = (true, false);
+    (bench.rules.stalled, bench.is_healthy) = ([name("a")].into(), false);
     assert_eq!(bench.pass(100), "Thaw +a");
     bench.is_healthy = true;
     bench.pass(1);
     bench.is_healthy = false;
     assert_eq!(bench.pass(100), "");
+    assert_eq!(bench.keeper.condition(&name("a")).reason, Reason::HeldUp);
     bench.members[0].spec.dir = None;
     assert_eq!(bench.pass(8), "-a +a", "this check has waited for no file");
 }
@@ -273,4 +263,37 @@ fn checks_and_reloads_follow_the_orders() {
     (bench.is_healthy, bench.members[0].reload) = (false, Edition(2));
     assert_eq!([bench.pass(48), bench.pass(2)], ["~a", "-a +a"]);
     assert_eq!(bench.keeper.report().progress.reloads[&name("a")], (Edition(2), Ok(())));
+}
+
+#[test]
+fn a_maintenance_ends_in_order() {
+    let mut bench = Bench::new(&["a", "b", "c"], Some("true"));
+    for member in &mut bench.members {
+        (member.spec.unit, member.is_maintained) = ((member.name != name("c")).then(|| "unit".into()), true);
+    }
+    assert_eq!(bench.pass(2), "Thaw +a +b +c");
+    bench.members.iter_mut().for_each(|member| member.is_maintained = false);
+    (bench.members[0].gate, bench.is_healthy) = (Gate::Wait(Reason::WaitsFor("x".into())), false);
+    assert_eq!(bench.pass(100), "");
+    assert_eq!(bench.keeper.condition(&name("a")).reason, Reason::WaitsFor("x".into()));
+    (bench.members[0].gate, bench.is_calm) = (Gate::Open, false);
+    assert_eq!(bench.pass(5), "");
+    bench.is_calm = true;
+    assert_eq!(bench.pass(5), "=a");
+    bench.is_healthy = true;
+    assert_eq!(bench.pass(5), "=b -c +c");
+}
+
+#[test]
+fn new_addresses_restart_nothing() {
+    let mut bench = Bench::new(&["a"], None);
+    let [one, two] = ["::2", "::3"].map(|text| vec![text.parse::<Address>().unwrap()]);
+    bench.pass(2);
+    bench.members[0].spec.ip.clone_from(&one);
+    assert_eq!(bench.pass(2), "@a");
+    (bench.obeys, bench.members[0].spec.ip) = (false, two);
+    assert_eq!((bench.pass(2), &bench.keeper.report().progress.addresses[&name("a")]), ("@a".into(), &one));
+    bench.obeys = true;
+    bench.step(Input::Readdressed(name("a"), Err(Reason::None)));
+    assert_eq!((bench.pass(2), bench.keeper.is_finished()), ("-a".into(), true), "only another node can help");
 }

@@ -121,6 +121,19 @@ pub(super) fn place(addresses: &[Address], own: IpAddr) -> io::Result<Vec<Placed
     addresses.iter().map(place).collect()
 }
 
+/// The same for a service that has the addresses `old`. One that stays keeps its interface, unless it now names another.
+pub(super) fn replace(old: &[Placed], addresses: &[Address], own: IpAddr) -> io::Result<Vec<Placed>> {
+    let mut all = Vec::new();
+    for address in addresses {
+        let fits = |placed: &&Placed| address.interface.as_ref().is_none_or(|name| *name == placed.interface.ifname);
+        match old.iter().filter(fits).find(|placed| placed.ip == address.ip) {
+            Some(placed) => all.push(placed.clone()),
+            None => all.extend(place(std::slice::from_ref(address), own)?),
+        }
+    }
+    Ok(all)
+}
+
 /// The addresses of one keeper.
 pub(super) struct Addresses {
     clock: Arc<BootClock>,

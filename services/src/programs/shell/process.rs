@@ -189,7 +189,8 @@ impl Process {
                 return Ok(());
             }
             Action::Check(name, line, limit, is_logged) => (name, Task::Check(line, limit, is_logged)),
-            Action::Resume(name) => (name, Task::Resume),
+            Action::Resume(name, line) => (name, Task::Resume(line)),
+            Action::Readdress(name, addresses) => (name, Task::Readdress(addresses)),
             Action::Reload(name, edition, line, limit) => (name, Task::Reload(edition, line, limit)),
             Action::Stop(name, line) => (name, Task::Stop(line)),
             Action::Kill(name) => (name, Task::Kill),

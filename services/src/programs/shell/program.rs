@@ -15,7 +15,7 @@ use crate::programs::keeper::Input;
 use crate::programs::logs::start_note;
 use crate::reason::Reason;
 use crate::shell::OWN_PROGRAM;
-use crate::spec::{Fence, TIME_MAX};
+use crate::spec::{self, Fence, TIME_MAX};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use parking_lot::Mutex;
@@ -55,7 +55,8 @@ const RELOAD: &str = "reload";
 pub(super) enum Task {
     Check(String, Duration, bool),
     Note(String),
-    Resume,
+    Resume(Option<String>),
+    Readdress(Vec<spec::Address>),
     Reload(Edition, Option<String>, Duration),
     Stop(Option<String>),
     Kill,
@@ -125,14 +126,23 @@ pub(super) async fn run(shared: Arc<Shared>, member: Member, term: Term, mut tas
     let prepared = program.blocking(Program::prepare).await;
     let mut work = JoinSet::new();
     let prepared = prepared.map_err(|error| error.to_string());
-    work.spawn(program.clone().live(prepared.clone(), !program.member.is_maintained));
+    work.spawn(program.clone().live(
+        prepared.clone(),
+        program.member.spec.care.before_start.clone(),
+        !program.member.is_maintained,
+    ));
     work.spawn(program.clone().watch_addresses());
     work.spawn(program.clone().watch_descendants());
     let (mut is_forced, stop) = loop {
         while work.try_join_next().is_some() {}
         match tasks.recv().await {
             Some(Task::Check(line, limit, is_logged)) => _ = work.spawn(program.clone().check(line, limit, is_logged)),
-            Some(Task::Resume) => _ = work.spawn(program.clone().live(prepared.clone(), true)),
+            Some(Task::Resume(line)) => _ = work.spawn(program.clone().live(prepared.clone(), line, true)),
+            Some(Task::Readdress(next)) => {
+                let done = program.blocking(move |this| this.readdress(&next)).await;
+                let why = |error: io::Error| Reason::Lost(format!("addresses: {}", log::printable(&error.to_string())));
+                let _ = shared.inputs.send(Input::Readdressed(name.clone(), done.map_err(why)));
+            }
             Some(Task::Reload(edition, line, limit)) => _ = work.spawn(program.clone().reload(edition, line, limit)),
             Some(Task::Note(text)) => program.note(text).await,
             Some(Task::Stop(line)) => break (false, line),
@@ -229,11 +239,31 @@ impl Program {
         if placed.is_empty() { Ok(()) } else { shared.addresses.settle() }
     }
 
+    /// Replaces the addresses. Those that stay are not touched.
+    fn readdress(&self, next: &[spec::Address]) -> io::Result<()> {
+        let (shared, old) = (&self.shared, self.taken.lock().0.clone());
+        let placed = addresses::replace(&old, next, shared.setup.site.address)?;
+        let lacking = |all: &[Placed], others: &[Placed]| Vec::from_iter(all.iter().filter(|own| !others.contains(own)).cloned());
+        let (new, gone) = (lacking(&placed, &old), lacking(&old, &placed));
+        shared.trace(|traces| traces.addresses.extend(new.iter().cloned()))?;
+        self.taken.lock().0 = placed;
+        self.give_up(&gone);
+        shared.addresses.want(&new, true);
+        shared.addresses.settle()
+    }
+
+    fn give_up(&self, placed: &[Placed]) {
+        self.shared.addresses.want(placed, false);
+        let _ = self.shared.addresses.settle();
+        addresses::give_up(placed);
+        let _ = self.shared.trace(|traces| traces.addresses.retain(|other| !placed.contains(other)));
+    }
+
     /// Starts the program if it `should_run`, and reports its start and its end.
-    async fn live(self: Arc<Self>, mut prepared: Result<(), String>, should_run: bool) {
+    async fn live(self: Arc<Self>, mut prepared: Result<(), String>, before_start: Option<String>, should_run: bool) {
         // The administrator may have started the unit during a maintenance.
         let is_running = self.unit().is_some_and(|unit| !unit.cgroup.is_empty());
-        if let (Ok(()), Some(line), false) = (&prepared, &self.member.spec.care.before_start, is_running) {
+        if let (Ok(()), Some(line), false) = (&prepared, &before_start, is_running) {
             // The core ends a start that takes too long.
             let ended = self.run_line(line, BEFORE_START, TIME_MAX, [self.output(), self.output()]).await;
             prepared = ended.map_err(|why| format!("its command before the start {why}"));
@@ -254,9 +284,9 @@ impl Program {
     }
 
     async fn watch_addresses(self: Arc<Self>) {
-        let placed = self.taken.lock().0.clone();
-        while !placed.is_empty() {
+        loop {
             sleep(addresses::RENEW).await;
+            let placed = self.taken.lock().0.clone();
             if let Some(why) = self.shared.addresses.loss(&placed) {
                 let _ = self.shared.inputs.send(Input::Unreachable(self.member.name.clone(), why));
             }
@@ -513,14 +543,11 @@ impl Program {
         let _ =
             self.shared.setup.site.keepers.cell_socket(&self.member.name).map(|(path, _directory)| std::fs::remove_file(path));
         if !placed.is_empty() || unit.is_some() || descendants.is_some() {
-            self.shared.addresses.want(&placed, false);
-            let _ = self.shared.addresses.settle();
-            addresses::give_up(&placed);
+            self.give_up(&placed);
             self.rules().iter().for_each(Rules::remove);
             let _ = self.shared.trace(|traces| {
                 traces.descendants.retain(|other| Some(other) != descendants.as_ref());
                 traces.rules.retain(|other| Some(other) != self.rules().as_ref());
-                traces.addresses.retain(|other| !placed.contains(other));
                 traces.units.retain(|other| Some(other) != unit.as_ref());
             });
         }
