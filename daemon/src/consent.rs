@@ -52,9 +52,8 @@ impl Commands {
             }
             Request::Mkfs(order) | Request::MkfsWithSpread(order, _) if is_reserved(&order.name) => reserved(&order.name),
             Request::FsSet { setting: FsSetting::Name(new), .. } if is_reserved(new) => reserved(new),
-            Request::FsSet { fs, setting: FsSetting::Name(_), .. } | Request::FsDelete { fs, .. } => {
-                self.services.require_unused(fs).await
-            }
+            Request::FsSet { fs, setting: FsSetting::Name(_), .. } => self.services.require_unused(fs, true).await,
+            Request::FsDelete { fs, .. } => self.services.require_unused(fs, false).await,
             _ => Ok(()),
         }
     }

@@ -37,7 +37,7 @@ impl Node {
                 Level::PLANNER => "a version that knows labels",
                 Level::CALLS => "a version that knows 'pulsar kv'",
                 Level::SNAPSHOTS => "a version that knows snapshots",
-                Level::HOLDS => "a version that knows holds and replicas with roles",
+                Level::HOLDS => "a version that knows holds, replicas with roles and the new options of services",
                 Level::SHARING => "a version that keeps its cache across hand-overs",
                 _ => "a version that knows reserves",
             };

@@ -212,16 +212,18 @@ impl Services {
     ///
     /// # Errors
     /// If `fs` is one, and some do.
-    pub async fn require_unused(&self, fs: &str) -> Outcome<()> {
+    pub async fn require_unused(&self, fs: &str, is_rename: bool) -> Outcome<()> {
         let config = self.node.config();
         // A state that no node can read any more must not stay for ever.
-        let own = config.fs_named(fs).filter(|(id, _)| is_reserved(fs) && store::require_copies(&config, *id).is_ok());
-        let Some((id, _)) = own else { return Ok(()) };
+        let own = config.fs_named(fs).filter(|(id, _)| is_rename || store::require_copies(&config, *id).is_ok());
+        let Some((id, _)) = own.filter(|_| is_reserved(fs)) else { return Ok(()) };
         let needs = |service: &Service| fs == FS_NAME || service.has_data() && service.journals == Some(id);
         match self.refresh().await {
             Ok(world) if world.catalog.services.iter().any(needs) => Err(Failure::new(format!(
                 "{fs} holds the state of services, stores or troupes; remove them first, as with 'pulsar ha remove NAME'"
             ))),
+            // No command could give the name back.
+            Err(error) if is_rename => Err(error),
             _ => Ok(()),
         }
     }

@@ -15,7 +15,7 @@ use crate::groups::rehearsal::{self, Series};
 use crate::groups::world::{Offer, World};
 use crate::report::Overview;
 use crate::safety::Safety;
-use crate::spec::{ROOT, Spec};
+use crate::spec::{Address, ROOT, Spec};
 use crate::store::Store;
 use crate::{Door, Machine, Means, Name, Part, Survey, Trial, store};
 use cluster::node::Role;
@@ -83,6 +83,10 @@ pub(crate) enum Question {
     RehearseAgain(Vec<Name>),
     /// Send [`Machine::unfenceable`] for these units, under the same condition.
     Unfenceable(Vec<String>),
+    /// Send [`Machine::probe`] for these addresses, if this node could have them.
+    Probe(Vec<Address>),
+    /// Send [`Machine::outsider`] for a service that this node holds.
+    Outsider(Name),
 }
 
 /// The daemon's plans.
@@ -206,12 +210,21 @@ impl Services {
                     Question::Unfenceable(units) if this.machine.means().allows(ROOT) => {
                         serde_json::to_value(this.machine.unfenceable(units).await).ok()
                     }
+                    Question::Probe(addresses) if this.machine.means().allows(ROOT) => {
+                        serde_json::to_value(this.machine.probe(addresses).await).ok()
+                    }
+                    Question::Outsider(name) => {
+                        let world = this.world.borrow().clone()?;
+                        let service = world.catalog.get(&name).filter(|own| this.seats.borrow().contains_key(&own.seat))?;
+                        let dirs = world.dirs_on(&this.machine.means(), service);
+                        this.machine.outsider(service.spec.unit.clone(), dirs).await.map(Into::into)
+                    }
                     Question::Rehearse(drafts) => serde_json::to_value(this.rehearse_drafts(&drafts).await).ok(),
                     Question::RehearseAgain(names) if this.has_agent.load(Ordering::Relaxed) => {
                         this.rehearse_again(&names).await;
                         Some(true.into())
                     }
-                    Question::Survey(_) | Question::Unfenceable(_) | Question::RehearseAgain(_) => None,
+                    Question::Survey(_) | Question::Unfenceable(_) | Question::Probe(_) | Question::RehearseAgain(_) => None,
                 }
             })
         }));
@@ -373,10 +386,10 @@ impl Services {
 
     /// See [`Machine::guard`]. The borrow keeps an older state from overtaking a newer one.
     fn guard(&self) -> Option<cluster::BoxFuture<'static, ()>> {
-        let world = self.world.borrow();
+        let (means, world) = (self.machine.means(), self.world.borrow());
         // A state from before the file system says nothing about its catalog.
         let current = world.as_ref().filter(|world| store::exists(&world.config) == store::exists(&self.node.config()));
-        current.map(|world| self.machine.guard(world.guarded(self.node.cluster().local())))
+        current.map(|world| self.machine.guard(world.guarded(self.node.cluster().local(), &means)))
     }
 
     /// Writes this node's offer if it has changed. Returns whether it has.
@@ -475,7 +488,8 @@ impl Services {
             return Overview::unknown(why);
         }
         let world = self.world.borrow().clone();
-        world.map(|world| world.overview()).unwrap_or_default()
+        let unread = || store::require_within_reach(&self.node.config()).err().map(|error| Overview::unknown(&error.message));
+        world.map(|world| world.overview()).or_else(unread).unwrap_or_default()
     }
 
     /// Prepares the keepers for a restart of the daemon. Pass the locks on while the result exists.

@@ -203,7 +203,7 @@ fn set(Entry { name, spec, .. }: &mut Entry, key: &str, value: &DeValue<'_>, rea
         ("keep", DeValue::Boolean(_)) => return Err("keep takes the time between two checkpoints, such as \"60s\"".into()),
         ("keep", _) => spec.keep = Some(spec::time(&one()?)?),
         ("hold", DeValue::Boolean(holds)) => spec.hold = *holds,
-        ("unfenced", DeValue::Boolean(is_unfenced)) => spec.fence = Fence::waived_if(*is_unfenced),
+        ("unfenced", DeValue::Boolean(is_unfenced)) => spec.fence = if *is_unfenced { Fence::Waived } else { Fence::Checked },
         ("hold" | "unfenced", _) => return Err(format!("{key} takes true or false, without quotes")),
         ("listen", _) => spec.listen = Some(spec::listen(&one()?)?),
         ("password_file" | "password_hash", _) if spec.password.is_some() => return Err("it can have only one password".into()),

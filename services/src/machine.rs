@@ -3,13 +3,14 @@
 use crate::checkpoints::cell::Pipe;
 use crate::groups::catalog::Service;
 use crate::messages::{Directive, Edition, Mount, Report};
-use crate::spec::{Fence, ROOT, Spec};
+use crate::spec::{Address, Fence, ROOT, Spec};
 use crate::{Door, Name, Services};
 use cluster::BoxFuture;
 use core::net::IpAddr;
 use kv::script::{Input, Interpreter, Output};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
@@ -37,6 +38,10 @@ pub struct Means {
     pub late_hooks: BTreeMap<Name, u64>,
     /// The ways in which a service could run twice.
     pub holes: Holes,
+    /// Whether its version guards units, and would report the holes.
+    pub has_guards: bool,
+    /// The size of its memory, if it has said that.
+    pub memory_bytes: Option<u64>,
 }
 
 /// The services that a machine cannot keep from running twice, each with the reason.
@@ -60,6 +65,8 @@ pub struct Guarded {
     pub is_selected: bool,
     /// The service's fence.
     pub fence: Fence,
+    /// The service's directories on this node's mounts.
+    pub dirs: Vec<PathBuf>,
 }
 
 impl Means {
@@ -85,12 +92,12 @@ pub enum UnitFault {
 }
 
 impl UnitFault {
-    /// Continues a sentence about a node.
+    /// Continues a sentence about a node. It advises no stop, because that of a second server would write into the shared files.
     pub(crate) fn describe(self, unit: &str) -> String {
         match self {
             UnitFault::Missing => format!("has no unit {unit}"),
-            UnitFault::Enabled => format!("starts {unit} at boot (run 'systemctl disable --now {unit}' there)"),
-            UnitFault::Active => format!("runs {unit} by itself (run 'systemctl disable --now {unit}' there)"),
+            UnitFault::Enabled => format!("starts {unit} at boot"),
+            UnitFault::Active => format!("runs {unit} by itself"),
         }
     }
 }
@@ -134,6 +141,8 @@ pub struct Rehearsal {
     pub edition: Edition,
     /// Its description. That has a check only if the machine should run it.
     pub spec: Spec,
+    /// The lines for the shell that a start needs. The machine only looks for their programs.
+    pub lines: Vec<String>,
     /// The mount of its directory.
     pub mount: Option<Mount>,
     /// Those of its further directories.
@@ -221,6 +230,16 @@ pub trait Machine: Send + Sync {
     /// Finds the units that no keeper could fence, each with the reason.
     fn unfenceable(&self, _units: Vec<String>) -> BoxFuture<'_, BTreeMap<String, String>> {
         Box::pin(std::future::ready(BTreeMap::new()))
+    }
+
+    /// Names a process that works in these directories outside all keepers' groups, unless this unit runs.
+    fn outsider(&self, _unit: Option<String>, _dirs: Vec<PathBuf>) -> BoxFuture<'_, Option<String>> {
+        Box::pin(std::future::ready(None))
+    }
+
+    /// Asks the neighbours for these addresses. Returns those that have an owner, each with its Ethernet address.
+    fn probe(&self, _addresses: Vec<Address>) -> BoxFuture<'_, Vec<(IpAddr, String)>> {
+        Box::pin(std::future::ready(Vec::new()))
     }
 
     /// Listens at these doors, and at no others. Returns the error of each. A later call tries again.

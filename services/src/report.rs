@@ -24,7 +24,9 @@ impl Overview {
     /// The report of a node that cannot read the state.
     pub(crate) fn unknown(why: &str) -> Overview {
         let what = format!("this node does not know whether the services run: {why}");
-        let action = format!("solve the other problems first; no service can move while file system {FS_NAME} is out of reach");
+        let action = format!(
+            "solve the other problems first; no service can move while file system {FS_NAME} is out of reach. If it is lost for good, delete it, and apply services.toml from a node's state directory"
+        );
         Overview {
             problems: vec![Problem { code: "service_down".into(), level: Level::Bad, what, action }],
             ..Overview::default()
@@ -63,6 +65,7 @@ impl World {
             self.unfenced(whole),
             self.taken_address(whole),
             self.late_hook(whole),
+            self.oversized(whole),
         ]
         .into_iter()
         .flatten()
@@ -135,6 +138,9 @@ mod tests {
         world.catalog.services[0].spec.unit = Some("db.service".into());
         world.offers.values_mut().for_each(|offer| offer.means.survey.units = [("db.service".into(), UnitFault::Active)].into());
         assert_eq!(codes(&world), ["no_standby_node", "unit_not_managed"]);
+        world.offers.insert(NodeId(2), world.offers[&NodeId(1)].clone());
+        world.offers.values_mut().for_each(|offer| offer.means.has_systemd = true);
+        assert!(world.overview().problems.iter().all(|problem| !problem.what.contains("systemctl")), "a stop would do harm");
     }
 
     /// The record has the form in which version 0.2.0 stores it.

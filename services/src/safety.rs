@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - The file system of the catalog stays on one mirror, unless a cluster with older nodes has put journals there.
-//! - Both file systems have at least the copies of the safest other one.
+//! - Both file systems have at least the copies of the safest other one, as far as the nodes that are up can hold them.
 //! - A new catalog never meets the journals of an old one, whose keys it would take for its own.
 
 use crate::admin::{Answers, note};
@@ -22,6 +22,8 @@ use tokio::sync::{Mutex, mpsc};
 
 /// The limit of the catalog's file system: one region.
 const STATE_BYTES: u64 = 64 << 20;
+/// Both file systems have this many copies, even if no other one has.
+const COPIES_MIN: u8 = 2;
 /// The pause after a step that has worked, and after one that has failed.
 const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
 
@@ -40,9 +42,16 @@ fn safest(config: &Config) -> (u8, Option<String>) {
     most.map_or((1, None), |(id, fs)| (fs.copies, config.placement.spreads.get(id).cloned()))
 }
 
+/// The number of copies that the nodes which are up can hold.
+fn copies_max(config: &Config) -> u8 {
+    let nodes = config.disks.keys().filter(|disk| config.serves(**disk)).filter_map(|disk| config.node_of(*disk));
+    BTreeSet::from_iter(nodes).len().clamp(1, u8::MAX.into()) as u8
+}
+
 /// The next setting that one of the two file systems needs to be as safe.
 fn next_raise(config: &Config) -> Option<(&'static str, FsSetting)> {
-    let (copies, spread) = safest(config);
+    let (wanted, spread) = safest(config);
+    let copies = wanted.max(COPIES_MIN).min(copies_max(config));
     [FS_NAME, JOURNALS_NAME].into_iter().find_map(|name| match config.fs_named(name).filter(|(_, fs)| fs.formatted)? {
         (_, fs) if fs.copies < copies => Some((name, FsSetting::Copies(copies))),
         (id, _) if spread.is_some() && !config.placement.spreads.contains_key(&id) => {
@@ -77,10 +86,17 @@ impl Services {
         }
         let with_disks: BTreeSet<_> = config.disks.keys().filter_map(|disk| config.node_of(*disk)).collect();
         let (copies, spread) = safest(&config);
-        let copies = copies.max(with_disks.len().min(2) as u8).max(config.fs_named(FS_NAME).map_or(0, |(_, fs)| fs.copies));
-        let made = self.node.mkfs(name, copies, Space::Pooled(limit), spread).await;
+        let copies = copies
+            .max(with_disks.len().min(COPIES_MIN.into()) as u8)
+            .max(config.fs_named(FS_NAME).map_or(0, |(_, fs)| fs.copies));
+        // After the loss of most machines, the services must come back before new machines do.
+        let possible = copies.min(copies_max(&config));
+        let made = self.node.mkfs(name, possible, Space::Pooled(limit), spread.filter(|_| possible == copies)).await;
         if made.is_ok() {
             note(answers, format!("created file system {name} for {purpose}")).await;
+        }
+        if made.is_ok() && possible < copies {
+            note(answers, format!("warning: {name} has only {possible} of {copies} copies until more nodes are up")).await;
         }
         let advice = "It needs 64 MiB on each of its disks. A reserved file system gives space back after 'pulsar fs set NAME reserve=none' and 'pulsar fs trim NAME'";
         // Another node may create it at the same time.
@@ -101,7 +117,11 @@ impl Services {
         let fs = match self.node.require(Level::HOLDS).await {
             Ok(()) => Some(Box::pin(self.create(JOURNALS_NAME, None, "stores, troupes and checkpoints", answers)).await?),
             Err(why) => {
-                note(answers, format!("warning: the data stays in {FS_NAME}, so the catalog survives fewer losses: {why}")).await;
+                note(
+                    answers,
+                    format!("warning: the data stays in {FS_NAME} for good, so the catalog survives fewer losses: {why}"),
+                )
+                .await;
                 None
             }
         };
@@ -170,5 +190,9 @@ mod tests {
         assert!(next_raise(&config).is_none());
         config.filesystems.values_mut().next().unwrap().copies = 3;
         assert!(matches!(next_raise(&config), Some((FS_NAME, FsSetting::Copies(3)))));
+        config.filesystems.values_mut().for_each(|fs| fs.copies = 1);
+        assert!(matches!(next_raise(&config), Some((FS_NAME, FsSetting::Copies(2)))));
+        config.nodes.values_mut().skip(1).for_each(|node| node.up = false);
+        assert!(next_raise(&config).is_none());
     }
 }

@@ -261,6 +261,8 @@ impl Spec {
     /// The keys whose values differ, each with whether that needs a restart.
     pub(crate) fn differences(&self, other: &Spec) -> Vec<(&'static str, bool)> {
         let plain = |spec: &Spec| spec.troupe.clone().map(|troupe| TroupeSpec { max_log: None, ..troupe });
+        let follows_program =
+            (&self.command, &self.unit) != (&other.command, &other.unit) && ![self.fence, other.fence].contains(&Fence::Waived);
         let keys = [
             ("command", true, self.command == other.command),
             ("unit", true, self.unit == other.unit),
@@ -271,12 +273,8 @@ impl Spec {
             ("env", true, self.env == other.env),
             ("keep", true, self.keep == other.keep),
             ("hold", true, self.hold == other.hold),
-            // A running keeper keeps its fence. One without checks has none to change.
-            (
-                "unfenced",
-                ![self.fence, other.fence].contains(&Fence::Unchecked),
-                (self.fence == Fence::Waived) == (other.fence == Fence::Waived),
-            ),
+            // A running keeper keeps its fence. One without checks has none to give up.
+            ("unfenced", [self.fence, other.fence].contains(&Fence::Checked), self.fence == other.fence || follows_program),
             ("check", false, self.check == other.check),
             ("check_every", false, self.care.check_every == other.care.check_every),
             ("check_timeout", false, self.care.check_timeout == other.care.check_timeout),
@@ -300,8 +298,9 @@ impl Spec {
 
     /// Whether the checkpoints of this description serve the other one.
     pub(crate) fn has_same_run(&self, other: &Spec) -> bool {
-        let is_harmless =
-            |(key, restarts): &(&str, bool)| !restarts || ["with", "keep"].contains(key) || *key == "ip" && !self.hold;
+        let is_harmless = |(key, restarts): &(&str, bool)| {
+            !restarts || ["with", "keep", "unfenced"].contains(key) || *key == "ip" && !self.hold
+        };
         self.is_kept() == other.is_kept() && self.differences(other).iter().all(is_harmless)
     }
 

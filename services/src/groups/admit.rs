@@ -8,6 +8,7 @@ use crate::kind::SeatKind;
 use crate::{Findings, Name, Services};
 use cluster::NodeId;
 use cluster::config::Level;
+use core::net::IpAddr;
 use node::failure::{Failure, Outcome};
 use node::report::status::node_name;
 use std::collections::BTreeMap;
@@ -23,7 +24,7 @@ impl World {
         self.is_ready(&service.name) || self.catalog.maintained.contains(&service.seat)
     }
 
-    fn require_no_maintenance(&self, Service { name, seat, is_stopped, .. }: &Service) -> Outcome<()> {
+    pub(crate) fn require_no_maintenance(&self, Service { name, seat, is_stopped, .. }: &Service) -> Outcome<()> {
         if !self.catalog.maintained.contains(seat) || *is_stopped {
             return Ok(());
         }
@@ -45,6 +46,16 @@ impl World {
             if self.interrupts(old, next) || old.spec.ip != new.spec.ip && self.stopped_before(old).is_none() {
                 self.require_no_maintenance(old)?;
                 after.require_start(new, is_excused)?;
+            }
+            let fault = |world: &World, own| world.means(self.holder(&old.seat)?).findings(own)?.fault.clone();
+            if old.spec.check != new.spec.check
+                && old.edition == new.edition
+                && let (None, Some(why)) = (fault(self, old), fault(after, new))
+            {
+                return Err(Failure::new(format!(
+                    "service {} would fail its new check: its node {why}; nothing was changed",
+                    new.name
+                )));
             }
         }
         Ok(())
@@ -72,10 +83,24 @@ impl World {
         )))
     }
 
+    /// Describes the way to `next`, in one line for each service that changes.
+    pub(super) fn plan_for(&self, next: &Catalog) -> Vec<String> {
+        let after = self.with(next);
+        let side_effect = |old: &Service| match after.expected_orders(&old.seat) {
+            _ if !self.interrupts(old, next) => None,
+            None => Some("and move it to another node"),
+            Some(orders) => Some(if orders.keeps(&old.name) { "and restart it with its group" } else { "and stop it" }),
+        };
+        self.catalog.plan_for(next, side_effect)
+    }
+
+    fn is_new_address(&self, ip: IpAddr) -> bool {
+        self.catalog.services.iter().flat_map(|service| &service.spec.ip).all(|known| known.ip != ip)
+    }
+
     fn require_free(&self, node: NodeId, found: &BTreeMap<Name, Findings>) -> Outcome<()> {
-        let is_new = |ip| self.catalog.services.iter().flat_map(|service| &service.spec.ip).all(|known| known.ip != ip);
         let mut taken = found.iter().flat_map(|(name, found)| found.taken.iter().map(move |ip| (name, *ip)));
-        taken.find(|(_, ip)| is_new(*ip)).map_or(Ok(()), |(name, ip)| {
+        taken.find(|(_, ip)| self.is_new_address(*ip)).map_or(Ok(()), |(name, ip)| {
             Err(Failure::new(format!(
                 "service {name}: node {} has the address {ip} already; remove it from that machine's own settings; nothing was changed",
                 node_name(&self.config, node)
@@ -131,6 +156,23 @@ impl Services {
                 offer.means.findings.extend(found);
             }
         }
-        world.spare_running(&after)
+        world.spare_running(&after)?;
+        self.require_no_neighbour(world, next).await
+    }
+
+    /// Refuses an address that a machine outside the cluster has. In a cloud, the router answers until a command has moved it.
+    async fn require_no_neighbour(&self, world: &World, next: &Catalog) -> Outcome<()> {
+        let addresses = next.services.iter().filter(|new| new.spec.care.before_start.is_none()).flat_map(|new| &new.spec.ip);
+        let new = Vec::from_iter(addresses.filter(|address| world.is_new_address(address.ip)).cloned());
+        // All nodes share the segment, so one answer is enough.
+        for node in world.config.up().into_iter().filter(|_| !new.is_empty()) {
+            let Some(owners) = self.ask::<Vec<(IpAddr, String)>>(node, &Question::Probe(new.clone())).await else { continue };
+            return owners.first().map_or(Ok(()), |(ip, mac)| {
+                Err(Failure::new(format!(
+                    "the machine {mac} has the address {ip} already; remove it there, or give the service a command that takes it with --before-start; nothing was changed"
+                )))
+            });
+        }
+        Ok(())
     }
 }

@@ -267,8 +267,8 @@ impl Catalog {
         self.services.iter().filter(must).map(|service| service.name.clone()).collect()
     }
 
-    /// Describes the way to `next`, in one line for each service that changes.
-    pub(crate) fn plan_for(&self, next: &Catalog) -> Vec<String> {
+    /// Describes the way to `next`, in one line for each service that changes. `side_effect` says why one would not keep running.
+    pub(super) fn plan_for(&self, next: &Catalog, side_effect: impl Fn(&Service) -> Option<&'static str>) -> Vec<String> {
         let line = |new: &Service| {
             let Some(old) = self.get(&new.name) else { return Some(format!("add {}", new.name)) };
             let mut keys: Vec<&str> = old.spec.differences(&new.spec).into_iter().map(|(key, _)| key).collect();
@@ -278,7 +278,7 @@ impl Catalog {
                 _ if old.born != new.born && old.spec.is_kept() => "and start it from its beginning, without its checkpoint",
                 true if new.kind() == SeatKind::Leader => "and replay its log on the new program",
                 true => "and restart it",
-                false => "without a restart",
+                false => side_effect(old).unwrap_or("without a restart"),
             };
             (!keys.is_empty()).then(|| format!("change {} ({}), {effect}", new.name, keys.join(", ")))
         };
@@ -294,7 +294,7 @@ impl Catalog {
 
 impl Service {
     /// The file system of each of its directories, and the path in that.
-    fn places(&self) -> impl Iterator<Item = (FsId, &Path)> {
+    pub(crate) fn places(&self) -> impl Iterator<Item = (FsId, &Path)> {
         let homes = self.home.iter().chain(&self.more_homes).zip(self.spec.dirs());
         homes.filter_map(|(home, dir)| Some((home.fs, Path::new(dir).strip_prefix(&home.mount).ok()?)))
     }

@@ -2,6 +2,7 @@
 
 use super::catalog::{Move, Service};
 use super::edit::{self, Change};
+use super::wait::KEEPS_TRYING;
 use crate::admin::{Answers, find_as, note};
 use crate::language::{self, Entry};
 use crate::messages::ServiceState;
@@ -111,7 +112,7 @@ impl Services {
         let world = self.look().await?;
         let next = edit::preview(&world, &change)?;
         Box::pin(self.admit_change(&world, &next)).await?;
-        let plan = world.catalog.plan_for(&next);
+        let plan = world.plan_for(&next);
         for line in &plan {
             note(answers, line).await;
         }
@@ -163,6 +164,10 @@ impl Services {
             if cancel {
                 return Ok(());
             }
+            world
+                .seats_of(node)
+                .filter_map(|seat| world.catalog.get(seat))
+                .try_for_each(|own| world.require_no_maintenance(own))?;
             if let Some(seat) =
                 world.seats_of(node).find(|seat| !world.catalog.is_member(seat) && world.others_for(seat, node).next().is_none())
             {
@@ -215,12 +220,17 @@ impl Services {
             Ok(())
         });
         let back = async {
+            let was_on_standby = self.look().await?.catalog.standby.contains(&node);
             self.edit(change, answers).await?;
-            self.until_ready(names, answers).await
+            self.until_ready(names, answers).await.map(|ready| (was_on_standby, ready))
         };
         let name = node_name(&self.node.config(), node);
         match back.await {
-            Ok(ready) => Failure::new(format!("{failure}\nso {name} takes services again, and {ready}")),
+            Ok((was_on_standby, ready)) => {
+                let cause = Vec::from_iter(failure.message.lines().filter(|line| !line.starts_with(KEEPS_TRYING))).join("\n");
+                let undone = if was_on_standby { format!("{name} takes services again, and ") } else { String::new() };
+                Failure::new(format!("{cause}\nso {undone}{ready}"))
+            }
             Err(second) => Failure::new(format!("{failure}\nthe return to {name} has failed too: {second}")),
         }
     }

@@ -125,7 +125,7 @@ impl Services {
         Ok(Located { file, entries: located, more_homes })
     }
 
-    /// Finds a unit that a newly eligible node runs by itself, or would run after a boot. The guard would kill that instance.
+    /// Finds a unit that a newly eligible node runs by itself, or would run after a boot.
     async fn find_stray_unit<'a>(&self, world: &World, entries: &'a [(Entry, Option<Home>)]) -> Option<(&'a Entry, Mistake)> {
         let known =
             |entry: &Entry| world.catalog.services.iter().map(|known| &known.spec).find(|known| known.unit == entry.spec.unit);
@@ -140,10 +140,9 @@ impl Services {
             for entry in new.iter().filter(|entry| is_eligible(&entry.spec) && !known(entry).is_some_and(is_eligible)) {
                 let found = entry.spec.unit.as_ref().and_then(|unit| survey.units.get_key_value(unit));
                 if let Some((unit, fault)) = found.filter(|(_, fault)| **fault != UnitFault::Missing) {
-                    return Some((
-                        entry,
-                        Mistake::new("unit", format!("{} {}", node_name(&world.config, node), fault.describe(unit))),
-                    ));
+                    let (node, fault) = (node_name(&world.config, node), fault.describe(unit));
+                    let text = format!("{node} {fault} (run 'systemctl disable --now {unit}' there)");
+                    return Some((entry, Mistake::new("unit", text)));
                 }
             }
         }
@@ -324,10 +323,18 @@ mod tests {
         let mut plan = |level, takes_care| {
             Arc::make_mut(&mut world.config).level = level;
             world.records.values_mut().for_each(|record| record.progress.takes_care = takes_care);
-            world.catalog.plan_for(&applied(&world, "a.ip = '::3'")).concat()
+            world.plan_for(&applied(&world, "a.ip = '::3'")).concat()
         };
         assert_eq!(plan(Level::HOLDS, true), "change a (ip), without a restart");
         assert_eq!([plan(Level::HOLDS, false), plan(Level::CALLS, true)], ["change a (ip), and restart it"; 2]);
+    }
+
+    #[test]
+    fn the_plan_names_a_move() {
+        let mut world = world("a");
+        run_on(&mut world, 1, &["a"]);
+        let plans = ["a.on = 'n1'", "a.on = 'n2'"].map(|lines| world.plan_for(&applied(&world, lines)).concat());
+        assert_eq!(plans, ["change a (on), without a restart", "change a (on), and move it to another node"]);
     }
 
     #[test]

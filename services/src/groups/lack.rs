@@ -10,8 +10,10 @@ use crate::messages::{Mount, ServiceState};
 use crate::spec::{ROOT, Spec};
 use crate::{Means, Name, Trial, UnitFault};
 use cluster::NodeId;
+use node::report::size::human;
 use node::report::status::node_name;
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::LazyLock;
 
 /// Why a node cannot take a service. As text, it continues a sentence about the node.
@@ -57,6 +59,10 @@ pub(crate) enum Lack {
     UserId(String, u32),
     /// A new owner would take the addresses, but start no program.
     Maintenance,
+    /// The node's last start of the seat with this name has failed.
+    FailedStart(Name),
+    /// The size of the node's memory, which is too small for a partition.
+    Memory(u64),
 }
 
 /// What follows from a lack, the mildest first.
@@ -81,6 +87,7 @@ impl Lack {
     pub(crate) fn effect(&self, means: &Means) -> Effect {
         match self {
             Lack::Rehearsal(_) | Lack::Check(_) | Lack::UserId(..) | Lack::Maintenance => Effect::Doubt,
+            Lack::FailedStart(_) | Lack::Memory(_) => Effect::Doubt,
             Lack::Stray(_) | Lack::After(_) => Effect::Waits,
             Lack::Removed | Lack::Down | Lack::Leaving | Lack::Standby | Lack::Stopping => Effect::NoSeat,
             Lack::SameNode(_) | Lack::SameLabel(_) => Effect::NoSeat,
@@ -118,12 +125,19 @@ impl fmt::Display for Lack {
             Lack::User(user) => write!(f, "has no user {user}"),
             Lack::TriesCriu => write!(f, "is trying its CRIU"),
             Lack::Library(path) => write!(f, "has another version of {path:?}"),
+            Lack::Unit(unit, fault @ UnitFault::Enabled) => {
+                write!(f, "{} (run 'systemctl disable {unit}' there)", fault.describe(unit))
+            }
             Lack::Unit(unit, fault) => f.write_str(&fault.describe(unit)),
             Lack::SameNode(title) => write!(f, "already runs {title}"),
             Lack::SameLabel(title) => write!(f, "has the same label as {title}"),
-            Lack::Stray(node) => write!(f, "must wait until {node} stops the unit"),
+            Lack::Stray(node) => write!(f, "must wait while {node} runs the unit"),
             Lack::After(other) => write!(f, "must wait until {other} is ready"),
             Lack::Maintenance => write!(f, "must not start it during its maintenance"),
+            Lack::FailedStart(seat) => {
+                write!(f, "has failed its last start (correct that, and name the node in 'pulsar ha move {seat} NODE')")
+            }
+            Lack::Memory(bytes) => write!(f, "has only {} of memory, which is less than max_memory needs", human(*bytes)),
             Lack::Check(why) => write!(f, "fails the check, which {why}"),
             Lack::UserId(user, id) => write!(f, "does not give user {user} the id {id}, which the service has used"),
         }
@@ -154,6 +168,15 @@ impl World {
     pub(super) fn more_mounts(&self, means: &Means, service: &Service) -> Result<Vec<Mount>, Lack> {
         let others = service.more_homes.iter().filter(|home| service.home.as_ref() != Some(home));
         others.map(|home| self.mount_of(home, means, service)).collect()
+    }
+
+    /// The paths of a service's directories on a node, through each of its mounts.
+    pub(crate) fn dirs_on(&self, means: &Means, service: &Service) -> Vec<PathBuf> {
+        let paths = service.places().flat_map(|(fs, dir)| {
+            let name = self.config.filesystems.get(&fs).map(|fs| &fs.name);
+            means.mounts.iter().filter(move |(own, _)| Some(own) == name).map(move |(_, mount)| PathBuf::from(mount).join(dir))
+        });
+        paths.collect()
     }
 
     fn mount_of(&self, home: &Home, means: &Means, service: &Service) -> Result<Mount, Lack> {
@@ -224,6 +247,13 @@ impl World {
         found.fault.clone().map(Lack::Rehearsal).or_else(|| found.check.clone()?.err().map(Lack::Check)).or_else(other_id)
     }
 
+    /// A real start knows more than a rehearsal. Only the check of an address alone is as good, and is newer.
+    fn failed_start(&self, node: NodeId, service: &Service) -> Option<Lack> {
+        let record = self.records.get(&service.name).filter(|_| service.kind() == SeatKind::Program)?;
+        let has_failed = record.history(self.catalog.basis(&service.seat)).failed_starts.contains(&node);
+        (has_failed && !self.is_healthy(node, &service.seat)).then(|| Lack::FailedStart(service.seat.clone()))
+    }
+
     fn rival(&self, node: NodeId, service: &Service) -> Option<Lack> {
         let rival = self.rivals(node, service).next().or_else(|| self.shunned(node, &service.seat))?;
         Some(if self.holder(&rival.seat) == Some(node) { Lack::SameNode(rival.title()) } else { Lack::SameLabel(rival.title()) })
@@ -242,9 +272,11 @@ impl World {
             self.unfitness(node, means, service),
             self.rival(node, service),
             awaited.cloned().map(Lack::After),
-            self.stray_node(service).map(Lack::Stray),
+            self.stray_node(service).map(|other| Lack::Stray(node_name(&self.config, other))),
             self.catalog.maintained.contains(&service.seat).then_some(Lack::Maintenance),
             self.doubt(means, service),
+            self.failed_start(node, service),
+            means.memory_bytes.filter(|bytes| *bytes < service.memory_bytes()).map(Lack::Memory),
         ];
         all.into_iter().flatten()
     }
@@ -283,11 +315,11 @@ impl World {
         self.offers.keys().copied().filter(move |other| *other != node && could(*other))
     }
 
-    /// The name of a node that runs a service's unit outside the cluster's control.
-    pub(crate) fn stray_node(&self, service: &Service) -> Option<String> {
+    /// A node that runs a service's unit outside the cluster's control.
+    pub(crate) fn stray_node(&self, service: &Service) -> Option<NodeId> {
         let unit = service.spec.unit.as_ref()?;
         let mut selected = self.offers.iter().filter(|(node, _)| self.preference(**node, &service.spec).is_some());
         let (node, _) = selected.find(|(_, offer)| offer.means.survey.units.get(unit) == Some(&UnitFault::Active))?;
-        Some(node_name(&self.config, *node))
+        Some(*node)
     }
 }

@@ -25,7 +25,7 @@ const STALL_MAX: Duration = Duration::from_secs(120);
 
 impl World {
     /// Whether a seat begins with an address alone, whose check passes on this node.
-    fn is_healthy(&self, node: NodeId, seat: &Name) -> bool {
+    pub(super) fn is_healthy(&self, node: NodeId, seat: &Name) -> bool {
         let found = self.catalog.get(seat).and_then(|first| self.means(node).findings(first));
         found.is_some_and(|found| found.check == Some(Ok(())))
     }
@@ -45,13 +45,16 @@ impl World {
         nodes.sort_by_cached_key(|&node| {
             let chosen = order.and_then(|order| order.to).or(self.origin(seat)).or(self.awaited(seat).map(|(last, _)| last));
             let is_left = order.is_some() && record.and_then(|record| record.node()) == Some(node);
+            let sure = Reverse(self.reach(node, seat, |effect| effect != Effect::Doubt));
             (
                 chosen.is_some_and(|chosen| chosen != node),
                 is_left,
                 Reverse(self.fit(node, seat)),
                 !self.is_healthy(node, seat),
+                // A doubted node gets its turn only after a failure.
+                record.is_none_or(|record| !record.progress.has_given_up).then_some(sure),
                 failed.iter().position(|other| *other == node),
-                Reverse(self.reach(node, seat, |effect| effect != Effect::Doubt)),
+                sure,
                 self.preference(node, &first.spec),
                 loads.get(&node).copied(),
             )
@@ -269,6 +272,36 @@ pub(crate) mod tests {
         let mut world = world("a");
         find(&mut world, 1, fault());
         assert_eq!([(); 3].map(|()| fail_once(&mut world)), [2, 3, 1]);
+    }
+
+    #[test]
+    fn a_failed_start_leaves_a_doubt() {
+        let mut world = world("a");
+        let report = |world: &mut World, has_served: bool| {
+            let record = world.records.get_mut(&a()).unwrap();
+            let progress = Progress { takes_care: true, has_served, has_given_up: !has_served, ..record.progress.clone() };
+            record.update(Progress { is_steady: has_served, ..progress });
+        };
+        for (node, has_served) in [(2, false), (3, false), (1, true)] {
+            run_on(&mut world, node, &["a"]);
+            report(&mut world, has_served);
+        }
+        let problem = world.lacks_standby(&world.catalog.services[0]).unwrap().what;
+        assert!(problem.contains("n2 has failed its last start"), "{problem}");
+        run_on(&mut world, 2, &["a"]);
+        report(&mut world, true);
+        assert_eq!(world.others_for(&a(), NodeId(2)).count(), 2);
+    }
+
+    #[test]
+    fn a_standby_prefers_a_node_that_passes() {
+        let mut world = world("a.on = 'n2, n1, n3'");
+        assert_eq!(fail_once(&mut world), 2);
+        world.records.values_mut().for_each(|record| record.progress.has_served = true);
+        run_on(&mut world, 1, &["a"]);
+        find(&mut world, 3, fault());
+        world.catalog.standby.push(NodeId(1));
+        assert_eq!(world.candidates(&a(), &VecMap::new()), [2, 3].map(NodeId));
     }
 
     #[test]

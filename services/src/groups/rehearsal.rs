@@ -42,12 +42,13 @@ pub(crate) struct Series {
 impl World {
     fn rehearsal(&self, node: NodeId, means: &Means, service: &Service) -> Option<Rehearsal> {
         let mut spec = matches!(service.kind(), SeatKind::Program | SeatKind::Kept).then(|| service.spec.clone())?;
+        let lines = spec.check.iter().filter(|_| spec.has_program()).chain(&spec.care.before_start).cloned().collect();
         // The server behind an address alone runs on every node.
         spec.check
             .take_if(|_| service.spec.has_program() || service.is_stopped || self.catalog.maintained.contains(&service.seat));
         let (mount, is_fit) = (self.mount(means, service).ok().flatten(), self.unfitness(node, means, service).is_none());
         let more_mounts = self.more_mounts(means, service).unwrap_or_default();
-        Some(Rehearsal { name: service.name.clone(), edition: service.edition, spec, mount, more_mounts, is_fit })
+        Some(Rehearsal { name: service.name.clone(), edition: service.edition, spec, lines, mount, more_mounts, is_fit })
     }
 }
 

@@ -1,6 +1,6 @@
 //! The state of any service, whatever its kind, and the nodes that could take it.
 
-use super::catalog::Service;
+use super::catalog::{Home, Service};
 use super::lack::{Effect, Lack};
 use super::world::World;
 use crate::Name;
@@ -13,7 +13,8 @@ impl World {
     /// Says why each node cannot take a service.
     pub(crate) fn refusals(&self, service: &Service) -> Vec<String> {
         let nodes = self.config.nodes.iter();
-        nodes.filter_map(|(id, node)| Some(format!("{} {}", node.name, self.why_not(*id, service)?))).collect()
+        let why_not = |id| self.lacks(id, self.means(id), service).find(|lack| *lack != Lack::Maintenance);
+        nodes.filter_map(|(id, node)| Some(format!("{} {}", node.name, why_not(*id)?))).collect()
     }
 
     /// A warning for each node that is eligible for a service, but has failed its rehearsal.
@@ -24,7 +25,8 @@ impl World {
                 .filter(|lack| lack.effect(self.means(*node)) == Effect::Doubt && *lack != Lack::Maintenance)?;
             Some(format!("warning: {} could not take over {}, because it {lack}", node_name(&self.config, *node), service.name))
         };
-        self.offers.keys().filter(|node| self.holder(&service.seat) != Some(**node)).filter_map(warning).collect()
+        let others = self.offers.keys().filter(|node| self.holder(&service.seat) != Some(**node)).filter_map(warning);
+        others.chain(self.oversized(service).map(|problem| format!("warning: {}", problem.what))).collect()
     }
 
     /// Says why some nodes cannot take a seat over.
@@ -42,6 +44,7 @@ impl World {
         // No packet leaves such a service.
         let state = if trouble.is_some() && service.spec.hold { ServiceState::Failing } else { state };
         let holder = self.holder(&service.seat).filter(|_| state != ServiceState::Stopped);
+        let fs_name = |home: &Home| Some(self.config.filesystems.get(&home.fs)?.name.clone());
         ServiceStatus {
             name: service.name.to_string(),
             state,
@@ -53,7 +56,8 @@ impl World {
             starts: self.starts(service),
             ineligible: self.refusals(service),
             kind: service.spec.kind(),
-            fs: service.home.as_ref().and_then(|home| self.config.filesystems.get(&home.fs)).map(|fs| fs.name.clone()),
+            fs: service.home.as_ref().and_then(fs_name),
+            more_fs: service.more_homes.iter().filter_map(fs_name).collect(),
             listen: service.spec.listen.map(|address| address.to_string()),
             checkpoint_at: record.and_then(|record| record.checkpoint(service)?.checkpoint_at),
             members: Vec::new(),

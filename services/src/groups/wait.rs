@@ -28,6 +28,8 @@ const HOPELESS: Duration = Duration::from_secs(1);
 pub(crate) const SLACK: Duration = Duration::from_secs(20);
 /// The number of lines that a failed command shows from a service's log.
 const LINES: usize = 10;
+/// Begins the last line of such a command.
+pub(super) const KEEPS_TRYING: &str = "the cluster keeps trying";
 
 impl World {
     pub(super) fn seats_of(&self, node: NodeId) -> impl Iterator<Item = &Name> {
@@ -174,10 +176,10 @@ impl Services {
         }
         lines.push(match cause.spec.kind() {
             Kind::Service if status.checkpoint_at.is_some() => {
-                format!("the cluster keeps trying its checkpoint; 'pulsar ha start {name} --anew' gives that up")
+                format!("{KEEPS_TRYING} its checkpoint; 'pulsar ha start {name} --anew' gives that up")
             }
-            Kind::Service => format!("the cluster keeps trying; 'pulsar ha stop {name}' or 'pulsar ha remove {name}' ends that"),
-            kind => format!("the cluster keeps trying; '{} remove {} --yes' ends that", kind.command(), name.whole()),
+            Kind::Service => format!("{KEEPS_TRYING}; 'pulsar ha stop {name}' or 'pulsar ha remove {name}' ends that"),
+            kind => format!("{KEEPS_TRYING}; '{} remove {} --yes' ends that", kind.command(), name.whole()),
         });
         Failure::new(lines.join("\n"))
     }

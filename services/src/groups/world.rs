@@ -45,6 +45,8 @@ pub(crate) struct History {
     /// The number of terms that have ended so.
     pub terms: u32,
     pub failures: Failures,
+    /// The nodes that have given up before the first service was ready. Quiet minutes do not mend such a node.
+    pub failed_starts: Vec<NodeId>,
 }
 
 /// The newest owner's word on a seat. It outlives the seat, so that the terms of a name only rise.
@@ -101,8 +103,18 @@ impl Record {
             history.nodes.retain(|other| *other != node);
             history.nodes.push(node);
             history.terms = history.terms.saturating_add(1);
+            // An older keeper does not say whether it has served.
+            let is_known = self.progress.takes_care || self.progress.members.is_empty();
+            if is_known && !self.progress.has_served && !history.failed_starts.contains(&node) {
+                history.failed_starts.push(node);
+            }
         }
         history
+    }
+
+    /// Forgets that a start has failed on a node.
+    pub(crate) fn forgive(&mut self, node: NodeId) {
+        self.history.failed_starts.retain(|other| *other != node);
     }
 
     /// The late starts that count for this basis, without those of the newest term.
@@ -140,8 +152,14 @@ impl Record {
 
     /// Takes in the keeper's newest word.
     pub(crate) fn update(&mut self, progress: Progress) {
-        if progress.is_steady || progress.basis != self.progress.basis {
+        // If the start works on a node where it has failed, the cause was probably common to all.
+        if progress.has_served && self.node().is_some_and(|node| self.history.failed_starts.contains(&node)) {
+            self.history.failed_starts.clear();
+        }
+        if progress.basis != self.progress.basis {
             self.history = History::default();
+        } else if progress.is_steady {
+            self.history = History { failed_starts: std::mem::take(&mut self.history.failed_starts), ..History::default() };
         }
         let cells = progress.members.iter().filter_map(|(name, member)| Some((name.clone(), member.inside.clone()?)));
         self.checkpoints.extend(cells.filter(|(_, inside)| inside.checkpoint_at.is_some()));

@@ -3,8 +3,9 @@
 use crate::groups::catalog::Service;
 use crate::groups::world::World;
 use crate::messages::ServiceState;
+use crate::spec::StoreSpec;
 use node::report::size::human;
-use node::report::status::{Level, PartitionStatus, Problem, ServiceStatus};
+use node::report::status::{Level, PartitionStatus, Problem, ServiceStatus, node_name};
 use serde::{Deserialize, Serialize};
 
 /// The figures of a partition.
@@ -21,7 +22,32 @@ pub struct Usage {
     pub has_room: bool,
 }
 
+impl Service {
+    /// The memory that the keys of a partition may take in its owner's daemon.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        self.spec.store.as_ref().map_or(0, StoreSpec::partition_bytes)
+    }
+}
+
 impl World {
+    /// Finds an owner of a store whose partitions may take more memory than it has.
+    pub(crate) fn oversized(&self, whole: &Service) -> Option<Problem> {
+        let excess = |node| {
+            let held = self.catalog.services.iter().filter(|other| self.holder(&other.seat) == Some(node));
+            let needed = held.map(Service::memory_bytes).fold(0, u64::saturating_add);
+            self.means(node).memory_bytes.filter(|memory| *memory < needed).map(|memory| (node, needed, memory))
+        };
+        let parts = self.catalog.parts(&whole.name).filter(|part| part.spec.store.is_some());
+        let (node, needed, memory) = parts.filter_map(|part| self.holder(&part.seat)).find_map(excess)?;
+        let (node, needed, memory) = (node_name(&self.config, node), human(needed), human(memory));
+        Some(Problem {
+            code: "kv_too_large".into(),
+            level: Level::Warning,
+            what: format!("node {node} has {memory} of memory, but store {} and the others there may take {needed}", whole.name),
+            action: "lower max_memory with 'pulsar apply', before the kernel kills the daemon".into(),
+        })
+    }
+
     fn usage(&self, service: &Service) -> Option<Usage> {
         self.live(&service.seat)?.progress.usage
     }
@@ -59,5 +85,25 @@ impl World {
         };
         let what = format!("{title} refuses writes, because {why}");
         Some(Problem { code: "kv_full".into(), level: Level::Bad, what, action: action.into() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::groups::place::tests::{run_on, world};
+    use cluster::NodeId;
+
+    #[test]
+    fn stores_must_fit_into_the_memory() {
+        let mut world = world("a");
+        let entry = crate::language::read(b"[kv.a]\nlisten = 1\nmax_memory = '2G'").unwrap().remove(0);
+        world.catalog.services.clear();
+        world.catalog.set(&entry.name, &entry.spec, None).unwrap();
+        world.offers.iter_mut().for_each(|(node, offer)| offer.means.memory_bytes = Some(u64::from(node.0) << 30));
+        assert_eq!(world.candidates(&entry.name, &Default::default()), [2, 3, 1].map(NodeId));
+        for (node, warns) in [(1, true), (2, false)] {
+            run_on(&mut world, node, &["a"]);
+            assert_eq!(world.overview().problems.iter().any(|problem| problem.code == "kv_too_large"), warns);
+        }
     }
 }

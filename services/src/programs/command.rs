@@ -1,11 +1,13 @@
 //! The commands of `pulsar ha` that stop, start, reload and move a service, or hand it to the administrator.
 
 use crate::admin::{Answers, find};
+use crate::agent::Question;
 use crate::groups::catalog::{Move, Service};
 use crate::groups::edit::Change;
 use crate::groups::lack::Lack;
 use crate::groups::wait::{Pace, SLACK};
 use crate::messages::ServiceState;
+use crate::reason::Reason;
 use crate::{Name, Services};
 use node::admin::find_node;
 use node::failure::{Failure, Outcome};
@@ -76,6 +78,10 @@ impl Services {
             if to == Some(owner) {
                 return Ok(());
             }
+            world.require_no_maintenance(service)?;
+            // The administrator may have mended a node, and then names it.
+            let mut world = world.clone();
+            to.iter().zip(world.records.get_mut(&service.seat)).for_each(|(to, record)| record.forgive(*to));
             if !world.others_for(&service.seat, owner).any(|other| to.is_none_or(|to| to == other)) {
                 let reasons = world.refusals_of(&service.seat, |node| node != owner && to.is_none_or(|to| to == node));
                 return Err(Failure::new(format!("service {own} cannot move: {reasons}")));
@@ -100,8 +106,9 @@ impl Services {
         let holder = now.holder(seat);
         match to.or_else(|| now.history(seat).nodes.last().copied().filter(|_| holder == Some(owner))) {
             Some(to) if holder != Some(to) => {
-                let to = node_name(&world.config, to);
-                Err(Failure::new(format!("{to} has not taken it, so {ready}; 'pulsar ha logs {name} --node {to}' shows why")))
+                let (is_up, to) = (now.offers.contains_key(&to), node_name(&world.config, to));
+                let why = if is_up { format!("'pulsar ha logs {name} --node {to}' shows why") } else { format!("{to} is down") };
+                Err(Failure::new(format!("{to} has not taken it, so {ready}; {why}")))
             }
             _ => Ok(ready),
         }
@@ -109,6 +116,9 @@ impl Services {
 
     /// Begins or ends the maintenance of a service's group.
     pub(crate) async fn maintain(self: &Arc<Self>, name: Name, cancel: bool, answers: &Answers) -> Outcome<String> {
+        if cancel {
+            self.require_no_outsider(&name).await?;
+        }
         let own = name.clone();
         let change: Change = Box::new(move |world, catalog| {
             let (seat, edition) = (&find(&world.catalog, &own)?.seat, catalog.edition);
@@ -141,13 +151,37 @@ impl Services {
         Ok(format!("{ready}\n{last}").trim_start().into())
     }
 
+    /// Refuses to start a program beside one that the administrator has left running. The start would fail, the service would move,
+    /// and no lock file stops a server on another node.
+    async fn require_no_outsider(&self, name: &Name) -> Outcome<()> {
+        let world = self.look().await?;
+        let seat = &find(&world.catalog, name)?.seat;
+        let Some(owner) = world.holder(seat).filter(|_| world.catalog.maintained.contains(seat)) else { return Ok(()) };
+        for Service { name: own, .. } in world.catalog.active(seat).filter(|own| own.home.is_some() && !world.is_ready(&own.name))
+        {
+            if let Some(process) = self.ask::<String>(owner, &Question::Outsider(own.clone())).await {
+                let owner = node_name(&world.config, owner);
+                return Err(Failure::new(format!(
+                    "service {own} stays in maintenance, because {process} on {owner} works in its directory; end that process. If it is no server, run 'pulsar ha stop {own}', this command, and 'pulsar ha start {own}'"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     pub(crate) async fn reload(self: &Arc<Self>, name: Name, answers: &Answers) -> Outcome<String> {
         let own = name.clone();
         let change: Change = Box::new(move |world, catalog| {
             let (spec, edition) = (&find(&world.catalog, &own)?.spec, catalog.edition);
             if spec.care.reload.is_none() && spec.unit.is_none() {
+                let line = if spec.has_program() { "kill -HUP $MAINPID" } else { "nginx -s reload" };
                 return Err(Failure::new(format!(
-                    "service {own} has no command for a reload; give it one, as with: pulsar ha set {own} 'reload=kill -HUP $MAINPID'"
+                    "service {own} has no command for a reload; give it one, as with: pulsar ha set {own} 'reload={line}'"
+                )));
+            }
+            if world.state_of(find(&world.catalog, &own)?) == (ServiceState::Waiting, Reason::Maintained) {
+                return Err(Failure::new(format!(
+                    "service {own} is in maintenance, and its program is yours; reload it by hand"
                 )));
             }
             if !world.is_ready(&own) {

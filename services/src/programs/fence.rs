@@ -1,7 +1,8 @@
 //! Decides which services Pulsar can fence, and reports those that it cannot. The fence is a control group, so it holds only a
 //! server that stays in there.
 //!
-//! Invariant: a service that an earlier version has accepted is neither refused nor failed, until its program changes.
+//! Invariant: a service that an earlier version has accepted is neither refused nor failed, until its program changes, or
+//! its description says `unfenced = false`.
 //! Such a version ignores or drops the key `fence`, and so only returns a service to its own rules.
 
 use crate::agent::Question;
@@ -9,7 +10,7 @@ use crate::groups::catalog::{Home, Service};
 use crate::groups::world::World;
 use crate::language::Entry;
 use crate::spec::{Fence, Kind, Mistake, Spec};
-use crate::{Guarded, Services};
+use crate::{Guarded, Means, Services, UnitFault};
 use cluster::NodeId;
 use node::report::status::{Level, Problem, node_name};
 use std::collections::BTreeMap;
@@ -42,7 +43,7 @@ fn fence_for(spec: &Spec, known: Option<&Spec>) -> Fence {
     let same = known.filter(|known| (&known.command, &known.unit) == (&spec.command, &spec.unit));
     match (spec.fence, same.map(|known| known.fence)) {
         (Fence::Waived, _) => Fence::Waived,
-        (_, Some(Fence::Unchecked)) => Fence::Unchecked,
+        (Fence::Unchecked, Some(Fence::Unchecked)) => Fence::Unchecked,
         _ if spec.kind() != Kind::Service || !spec.has_program() => Fence::Unchecked,
         _ => Fence::Checked,
     }
@@ -79,10 +80,16 @@ impl Services {
 
 impl World {
     /// The units of the catalog, as one node must guard them.
-    pub(crate) fn guarded(&self, node: NodeId) -> Vec<Guarded> {
-        let guarded = |Service { name, spec, .. }: &Service| {
+    pub(crate) fn guarded(&self, node: NodeId, means: &Means) -> Vec<Guarded> {
+        let guarded = |service @ Service { name, spec, .. }: &Service| {
             let (is_selected, fence) = (self.preference(node, spec).is_some(), spec.fence);
-            Some(Guarded { service: name.clone(), unit: spec.unit.clone()?, is_selected, fence })
+            Some(Guarded {
+                service: name.clone(),
+                unit: spec.unit.clone()?,
+                is_selected,
+                fence,
+                dirs: self.dirs_on(means, service),
+            })
         };
         self.catalog.services.iter().filter_map(guarded).collect()
     }
@@ -105,8 +112,13 @@ impl World {
 
     /// Finds a node on which anybody can start a service's unit.
     pub(crate) fn unguarded(&self, service: &Service) -> Option<Problem> {
-        let (node, why) =
-            self.offers.iter().find_map(|(node, offer)| Some((*node, offer.means.holes.unguarded.get(&service.name)?)))?;
+        let unit = service.spec.unit.as_ref()?;
+        let why = |node: NodeId, means: &Means| {
+            let has_unit = means.has_systemd && means.survey.units.get(unit) != Some(&UnitFault::Missing);
+            let is_old = !means.has_guards && has_unit && self.preference(node, &service.spec).is_some();
+            means.holes.unguarded.get(&service.name).cloned().or_else(|| is_old.then(|| "it runs an older version".into()))
+        };
+        let (node, why) = self.offers.iter().find_map(|(node, offer)| Some((*node, why(*node, &offer.means)?)))?;
         let node = node_name(&self.config, node);
         Some(Problem {
             code: "unit_not_guarded".into(),
@@ -135,6 +147,25 @@ mod tests {
         assert_eq!([after(None), after(Some(unit("a", Fence::Unchecked)))], [Fence::Checked, Fence::Unchecked]);
         for known in [unit("b", Fence::Unchecked), unit("a", Fence::Checked), unit("a", Fence::Waived)] {
             assert_eq!(after(Some(known)), Fence::Checked);
+        }
+    }
+
+    #[test]
+    fn an_old_service_can_get_the_checks() {
+        let [old, new] = ["", "unfenced = false"]
+            .map(|key| crate::language::read(format!("[service.a]\nunit = 'a'\n{key}").as_bytes()).unwrap().remove(0).spec);
+        assert_eq!((fence_for(&new, Some(&old)), old.differences(&new)), (Fence::Checked, vec![("unfenced", true)]));
+    }
+
+    #[test]
+    fn an_older_node_has_no_guard() {
+        let mut world = world("a.on = 'n1, n2'");
+        world.catalog.services[0].spec.unit = Some("db.service".into());
+        for (old, warns) in [(2, true), (3, false)] {
+            for (node, offer) in world.offers.iter_mut() {
+                (offer.means.has_systemd, offer.means.has_guards) = (true, node.0 != old);
+            }
+            assert_eq!(world.unguarded(&world.catalog.services[0]).is_some(), warns);
         }
     }
 

@@ -82,9 +82,15 @@ impl World {
     /// Finds a node that runs a service's unit outside the cluster's control.
     pub(crate) fn stray(&self, service: &Service) -> Option<Problem> {
         let (unit, node) = (service.spec.unit.as_ref()?, self.stray_node(service)?);
+        let (may_be_own, node) = (self.means(node).holes.unguarded.contains_key(&service.name), node_name(&self.config, node));
         let what = format!("node {node} runs the unit of service {} by itself, so two servers may share its files", service.name);
         let action = if service.spec.fence == Fence::Waived {
             format!("run 'pulsar ha stop {}', then 'systemctl disable --now {unit}' on {node}, and check the files", service.name)
+        } else if may_be_own {
+            format!(
+                "if that is the own server of {node}, leave the node out with 'pulsar ha set {} on=…'; otherwise do not stop it in order, but run 'systemctl kill --signal=KILL {unit}' there",
+                service.name
+            )
         } else {
             format!(
                 "do not stop it in order, which would write to those files; if it still runs in a minute, run 'systemctl kill --signal=KILL {unit}' on {node}"

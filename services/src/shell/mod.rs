@@ -17,8 +17,8 @@ pub use listeners::{Listeners, Paused};
 use crate::checkpoints::cell::Pipe;
 use crate::messages::Directive;
 use crate::programs::shell::guard::Guards;
-use crate::programs::shell::{cgroup, launch, log, process, program, unit};
-use crate::spec::{ROOT, Spec};
+use crate::programs::shell::{addresses, cgroup, launch, log, process, program, unit, writers};
+use crate::spec::{Address, ROOT, Spec};
 use crate::{Door, Excerpt, Findings, Guarded, Link, Machine, Means, Name, Part, Rehearsal, Services, Survey};
 use cluster::{BoxFuture, Cluster};
 use parking_lot::Mutex;
@@ -121,7 +121,8 @@ impl Linux {
         } else {
             cgroup::check().err().map(|error| format!("cannot make control groups: {error}"))
         };
-        *self.means.lock() = Means { allowed, obstacle, has_systemd: unit::has_systemd(), ..Means::default() };
+        let (has_systemd, memory_bytes) = (unit::has_systemd(), nix::sys::sysinfo::sysinfo().ok().map(|own| own.ram_total()));
+        *self.means.lock() = Means { allowed, obstacle, has_systemd, has_guards: true, memory_bytes, ..Means::default() };
     }
 
     async fn launch(&self, seat: &Name) -> io::Result<Link> {
@@ -191,6 +192,16 @@ impl Machine for Linux {
         Box::pin(async move { spawn_blocking(move || unit::unfenceable(units)).await.unwrap_or_default() })
     }
 
+    fn outsider(&self, unit: Option<String>, dirs: Vec<PathBuf>) -> BoxFuture<'_, Option<String>> {
+        let keepers = self.site.keepers.clone();
+        Box::pin(async move { spawn_blocking(move || writers::outsider(&keepers, unit.as_deref(), &dirs)).await.ok()? })
+    }
+
+    fn probe(&self, wanted: Vec<Address>) -> BoxFuture<'_, Vec<(IpAddr, String)>> {
+        let own = self.site.address;
+        Box::pin(async move { spawn_blocking(move || addresses::probe(&wanted, own)).await.unwrap_or_default() })
+    }
+
     fn listen(&self, doors: &[Door], services: &Arc<Services>) -> Vec<Option<String>> {
         self.listeners.listen(doors, services)
     }
@@ -214,8 +225,12 @@ impl Machine for Linux {
     fn start(&self, seat: &Name) -> BoxFuture<'_, Result<Link, String>> {
         let seat = seat.clone();
         Box::pin(async move {
-            let started = timeout(START_TIME_MAX, self.launch(&seat)).await.map_err(|_| "it does not start".to_owned())?;
-            started.map_err(|error| error.to_string())
+            let started = timeout(START_TIME_MAX, self.launch(&seat)).await;
+            started.unwrap_or_else(|_| Err(io::Error::other("it does not start"))).map_err(|error| {
+                let (path, line) = (log::path(&self.site.logs, &seat), log::note(&format!("{seat} has no keeper: {error}")));
+                spawn_blocking(move || log::append(&path, line.as_bytes()));
+                error.to_string()
+            })
         })
     }
 

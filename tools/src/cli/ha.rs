@@ -350,7 +350,11 @@ pub(super) fn all_items(place: &Place) -> Outcome<Vec<ServiceStatus>> {
     match if is_root { ask_with(place, Order::Status(None), drop) } else { place.client()?.call(Request::Status, CHANGE) }? {
         Answer::Services { items } => Ok(items),
         Answer::Status(status) if !status.current => Err(Failure::new("this node has no majority; ask another one")),
-        Answer::Status(status) => Ok(status.services),
+        // A node that cannot read the state of the services lists none.
+        Answer::Status(status) => match status.problems.iter().find(|problem| problem.code == "service_down") {
+            Some(problem) if status.services.is_empty() => Err(Failure::new(problem.what.clone())),
+            _ => Ok(status.services),
+        },
         other => Err(unexpected(&other)),
     }
 }

@@ -161,7 +161,8 @@ impl Site {
     fn confirm_whole(&self, snapshot: &str, saves: bool) -> Outcome<()> {
         let status = expect_answer!(self.client.call(Request::Status, CHANGE)?, Answer::Status(status) => status);
         let runs_here = |service: &&ServiceStatus| {
-            service.fs.as_ref() == Some(&self.fs) && !matches!(service.state, ServiceState::Stopped | ServiceState::Done)
+            service.fs.iter().chain(&service.more_fs).any(|fs| *fs == self.fs)
+                && !matches!(service.state, ServiceState::Stopped | ServiceState::Done)
         };
         let (fs, services) = (&self.fs, Vec::from_iter(status.services.iter().filter(runs_here).map(|service| &*service.name)));
         if !services.is_empty() {

@@ -85,6 +85,9 @@ pub struct ServiceStatus {
     /// The file system that has its directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fs: Option<String>,
+    /// Those that have its further directories.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub more_fs: Vec<String>,
     /// The address on which the nodes listen for its clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen: Option<String>,

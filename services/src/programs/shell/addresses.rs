@@ -3,7 +3,7 @@
 //! Each address has a short lifetime, so the kernel drops it if the keeper stops renewing it. It is also deprecated from the start,
 //! so the machine's connections to other addresses never come from it.
 
-use super::announce::{Interface, announce};
+use super::announce::{Interface, Probe, announce};
 use super::netlink::{self, Assigned, Card};
 use crate::reason::Reason;
 use crate::shell::failed;
@@ -28,6 +28,10 @@ const FIRST_ANNOUNCEMENTS: u32 = 3;
 const ANNOUNCE_EVERY: u32 = 10;
 /// An address is lost after this many renewals without effect, or without a carrier. A cut of the cluster shows sooner.
 const MISSES_MAX: u32 = 8;
+/// How long a neighbour may take to say that it has an address.
+const PROBE_TIME: Duration = Duration::from_millis(200);
+/// The number of such questions at a time. Each has a socket.
+const PROBES_MAX: usize = 64;
 
 /// An address on an interface.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -132,6 +136,20 @@ pub(super) fn replace(old: &[Placed], addresses: &[Address], own: IpAddr) -> io:
         }
     }
     Ok(all)
+}
+
+/// See [`crate::Machine::probe`]. This blocks.
+pub(crate) fn probe(addresses: &[Address], own: IpAddr) -> Vec<(IpAddr, String)> {
+    let mut owners = Vec::new();
+    for some in addresses.chunks(PROBES_MAX) {
+        let placed = some.iter().filter_map(|address| place(std::slice::from_ref(address), own).ok()).flatten();
+        let probes = Vec::from_iter(placed.filter_map(|placed| Some((placed.ip, Probe::send(placed.ip, &placed.interface)?))));
+        if !probes.is_empty() {
+            std::thread::sleep(PROBE_TIME);
+        }
+        owners.extend(probes.into_iter().filter_map(|(ip, probe)| Some((ip, probe.owner()?))));
+    }
+    owners
 }
 
 /// The addresses of one keeper.

@@ -6,6 +6,7 @@
 //! Invariant: two starts on one machine never have the same value.
 
 use super::cgroup::Cgroup;
+use super::unit::Unit;
 use crate::Name;
 use crate::shell::wire;
 use linux::procfs;
@@ -30,7 +31,7 @@ pub(super) struct Descendants {
     pub service: Name,
     pub slack_ns: u32,
     /// The group in which they belong.
-    home: Cgroup,
+    pub home: Cgroup,
     /// Whether those outside end with the service.
     pub end_with_it: bool,
 }
@@ -72,9 +73,14 @@ impl Descendants {
         groups.filter(|(pid, group)| Cgroup::at(group).is_ok_and(|group| !self.home.contains(&group)) && is_alive(*pid))
     }
 
-    /// Describes a process that has left, as a sentence.
-    pub(super) fn escape(&self) -> Option<String> {
-        let (pid, group) = self.outside().next()?;
+    /// Describes a process that has left, as a sentence. A command of its unit may use `su`, as long as systemd waits for it.
+    pub(super) fn escape(&self, unit: Option<&Unit>) -> Option<String> {
+        let first = BTreeSet::from_iter(self.outside());
+        if first.is_empty() || unit.is_some_and(Unit::runs_command) {
+            return None;
+        }
+        // Such a command may have ended since the first look.
+        let (pid, group) = self.outside().find(|process| first.contains(process))?;
         let name = String::from_utf8_lossy(&procfs::name(pid).unwrap_or_default()).into_owned();
         let group = group.rsplit('/').next().unwrap_or_default();
         Some(format!("{name:?} has moved to {group:?}; change the user with --user, User= or setpriv, and not with su"))

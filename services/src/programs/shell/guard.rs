@@ -5,13 +5,16 @@
 //!
 //! Invariants:
 //! - Only a node that allows root adds a guard or kills a unit.
+//! - A node may use a unit of that name for itself. It never kills or guards an instance that began without a guard, unless that
+//!   works in the service's directories.
 //! - A guard stays until its unit leaves the catalog. A node that may no longer run the service still has its settings.
 //! - A node removes only its own guards. One machine can have several nodes.
 
 use super::log;
 use super::unit::{self, Properties, Unit, systemctl};
+use super::writers::Dirs;
 use crate::shell::{Site, failed};
-use crate::{Guarded, Holes};
+use crate::{Guarded, Holes, UnitFault};
 use cluster::BoxFuture;
 use parking_lot::Mutex;
 use std::io::{self, Write};
@@ -53,7 +56,17 @@ pub fn guards(root: &Path, state_dir: Option<&Path>) -> Vec<PathBuf> {
 
 /// Removes a guard. systemd notices that at its next reload.
 pub fn remove_guard(path: &Path) -> io::Result<()> {
+    // A kill that has not ended in time leaves a drop-in in `/run`.
+    if let Some((dir, root)) = path.parent().and_then(Path::file_name).zip(path.ancestors().nth(UNITS.split('/').count() + 2)) {
+        let _ = std::fs::remove_file(unit::no_stop_file(root, dir));
+    }
     std::fs::remove_file(path).map(|()| _ = std::fs::remove_dir(path.with_file_name("")))
+}
+
+fn reload_if(has_changed: bool) {
+    if has_changed && let Err(error) = systemctl(&["daemon-reload"]) {
+        tracing::warn!("systemd has not read the guards of the units: {error}");
+    }
 }
 
 /// A guard must be whole at the boot after a power failure.
@@ -74,8 +87,67 @@ type Wanted = (Vec<Guarded>, bool);
 struct Look {
     wanted: Wanted,
     at: Instant,
-    /// The units that have their guard, each with whether it must not run by itself.
-    units: Vec<(Unit, bool)>,
+    units: Vec<Seen>,
+}
+
+struct Seen {
+    unit: Unit,
+    standing: Standing,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    /// Only a keeper may run the unit, also if the guard could not be written.
+    Guarded { is_written: bool },
+    /// The node uses the unit for itself.
+    Own { runs_since: Option<Instant> },
+}
+
+/// All that says whether a unit on this node is the service's.
+#[derive(Clone, Copy, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
+struct Facts {
+    is_selected: bool,
+    has_guard: bool,
+    has_keeper: bool,
+    /// Whether it runs, starts or stops.
+    is_busy: bool,
+    /// Whether one of its processes works in the service's directories.
+    uses_dirs: bool,
+    fault: Option<UnitFault>,
+    was: Option<Standing>,
+}
+
+impl Facts {
+    fn of(guarded: &Guarded, unit: &Unit, found: &Properties, has_guard: bool, was: Option<Standing>) -> Facts {
+        let uses_dirs = || {
+            let dirs = Dirs::at(&guarded.dirs);
+            unit.cgroup.processes().into_iter().any(|pid| dirs.are_used_by(pid, true))
+        };
+        Facts {
+            is_selected: guarded.is_selected,
+            has_guard,
+            has_keeper: found.has_keeper() && unit.keepers_file().exists(),
+            is_busy: unit.is_busy(found),
+            uses_dirs: !has_guard && uses_dirs(),
+            fault: found.fault(),
+            was,
+        }
+    }
+
+    /// Whether an instance without a keeper would be a second server. The deletion of a guard frees only a node outside `on`.
+    fn is_claimed(self) -> bool {
+        self.has_guard
+            || self.has_keeper
+            || self.uses_dirs
+            || self.is_selected && matches!(self.was, Some(Standing::Guarded { .. }))
+    }
+
+    fn is_own(self) -> bool {
+        // The node's own instance stays its own while it is stopped for a moment.
+        let is_kept = self.fault == Some(UnitFault::Enabled) && matches!(self.was, Some(Standing::Own { .. }));
+        !self.is_claimed() && (self.is_busy || is_kept || !self.is_selected && self.fault.is_some())
+    }
 }
 
 /// The guards of one node.
@@ -122,45 +194,77 @@ impl Guards {
 
     fn settle(&self, last: &mut Option<Look>) {
         let wanted = self.wanted.lock().clone();
-        let is_sound = |(unit, is_sole): &(Unit, bool)| self.path(unit).exists() && !(*is_sole && unit.is_stray());
-        if last
-            .as_ref()
-            .is_some_and(|look| look.wanted == wanted && look.at.elapsed() < AGE_MAX && look.units.iter().all(is_sound))
-        {
+        let is_current = |look: &Look| look.wanted == wanted && look.at.elapsed() < AGE_MAX;
+        if last.as_ref().is_some_and(|look| is_current(look) && look.units.iter().all(|seen| self.is_settled(seen))) {
             return;
         }
         let mut holes = Holes { unfenced: self.site.keepers.escapes(), ..Holes::default() };
-        let units = if unit::has_systemd() { self.renew(&wanted, &mut holes) } else { Vec::new() };
+        let before = last.take().map(|look| look.units).unwrap_or_default();
+        let units = if unit::has_systemd() { self.renew(&wanted, &before, &mut holes) } else { Vec::new() };
         (*self.holes.lock(), *last) = (holes, Some(Look { wanted, at: Instant::now(), units }));
     }
 
-    fn renew(&self, (all, allows_root): &Wanted, holes: &mut Holes) -> Vec<(Unit, bool)> {
+    fn is_settled(&self, Seen { unit, standing }: &Seen) -> bool {
+        match standing {
+            Standing::Guarded { is_written } => *is_written == self.path(unit).exists() && (unit.remains || !unit.is_stray()),
+            // A server opens its files a moment after its start.
+            Standing::Own { runs_since } => {
+                runs_since.is_some() != unit.cgroup.is_empty() && runs_since.is_none_or(|since| since.elapsed() >= AGE_MAX)
+            }
+        }
+    }
+
+    fn renew(&self, (all, allows_root): &Wanted, before: &[Seen], holes: &mut Holes) -> Vec<Seen> {
         let is_needed = |text: String| all.iter().any(|own| text.starts_with(&format!("# {}\n", own.unit)));
         let old = self.own().into_iter().filter(|path| std::fs::read_to_string(path).is_ok_and(|text| !is_needed(text)));
         let (mut has_changed, mut units) = (old.filter(|path| remove_guard(path).is_ok()).count() > 0, Vec::new());
-        for guarded in all.iter().filter(|_| *allows_root) {
+        let mut first_guards = Vec::new();
+        for guarded in all {
             let Ok((unit, found)) = Unit::look(&guarded.unit, guarded.fence) else { continue };
-            let path = self.path(&unit);
-            // A node that never could run the service may use a unit of this name for itself.
-            if !guarded.is_selected && !path.exists() && found.fault().is_some() {
+            let (path, was) =
+                (self.path(&unit), before.iter().find(|seen| seen.unit.name == unit.name).map(|seen| seen.standing));
+            let facts = Facts::of(guarded, &unit, &found, path.exists(), was);
+            let mut report = |why: &str| {
+                let is_open = guarded.is_selected && !facts.has_guard && facts.fault != Some(UnitFault::Missing);
+                holes.unguarded.extend(is_open.then(|| (guarded.service.clone(), why.into())));
+            };
+            if !allows_root {
+                report("it does not allow root");
+                continue;
+            }
+            if facts.is_own() {
+                report("it runs or enables the unit for itself");
+                let since = if let Some(Standing::Own { runs_since }) = was { runs_since } else { None };
+                let runs_since = (!unit.cgroup.is_empty()).then(|| since.unwrap_or_else(Instant::now));
+                // A unit that is not installed may come as a copy of the service's.
+                units.extend(
+                    (facts.fault != Some(UnitFault::Missing)).then_some(Seen { unit, standing: Standing::Own { runs_since } }),
+                );
                 continue;
             }
             let hole = found.unfenceable().or_else(|| unit.has_no_process(&found).then(|| found.without_process()));
             holes.unfenced.extend(hole.filter(|_| guarded.is_selected).map(|why| (guarded.service.clone(), why)));
-            let is_sole = !unit.remains;
-            if is_sole && unit.is_stray() {
+            if !facts.is_claimed() {
+                first_guards.push(guarded);
+            } else if !unit.remains && unit.is_stray() {
                 self.kill(guarded, &unit);
+            } else {
+                has_changed |= unit.restore_stop();
             }
-            match self.add(&path, &text(&guarded.unit, &unit), &found) {
-                Ok(is_new) => {
-                    has_changed |= is_new;
-                    units.push((unit, is_sole));
-                }
+            let added = self.add(&path, &text(&guarded.unit, &unit), &found);
+            units.push(Seen { unit, standing: Standing::Guarded { is_written: added.is_ok() } });
+            match added {
+                Ok(is_new) => has_changed |= is_new,
                 Err(error) => _ = holes.unguarded.insert(guarded.service.clone(), error.to_string()),
             }
         }
-        if has_changed && let Err(error) = systemctl(&["daemon-reload"]) {
-            tracing::warn!("systemd has not read the guards of the units: {error}");
+        reload_if(has_changed);
+        // The node's own instance may have started before systemd has read the guard.
+        let looks = first_guards.into_iter().filter_map(|guarded| Unit::look(&guarded.unit, guarded.fence).ok());
+        for (unit, _) in looks.filter(|(unit, found)| unit.is_busy(found) && !unit.keepers_file().exists()) {
+            reload_if(remove_guard(&self.path(&unit)).is_ok());
+            let standing = Standing::Own { runs_since: Some(Instant::now()) };
+            units.iter_mut().filter(|seen| seen.unit == unit).for_each(|seen| seen.standing = standing);
         }
         units
     }
@@ -197,5 +301,27 @@ mod tests {
         assert_eq!(guards(root.path(), Some(nodes[0])), [dir.join(file_name(nodes[0]))]);
         guards(root.path(), None).iter().for_each(|path| remove_guard(path).unwrap());
         assert_eq!(Vec::from_iter(dir.read_dir().unwrap().map(|entry| entry.unwrap().file_name())), ["override.conf"]);
+    }
+
+    #[test]
+    fn only_a_second_server_is_claimed() {
+        let (guarded, own) = (Some(Standing::Guarded { is_written: false }), Some(Standing::Own { runs_since: None }));
+        let runs = Facts { is_selected: true, is_busy: true, fault: Some(UnitFault::Active), ..Facts::default() };
+        let rests = Facts { is_busy: false, fault: Some(UnitFault::Enabled), ..runs };
+        let freed = Facts { is_selected: false, was: guarded, ..runs };
+        assert!([runs, freed, Facts { was: own, ..rests }, Facts { is_selected: false, ..rests }].into_iter().all(Facts::is_own));
+        let strays = [Facts { has_guard: true, ..runs }, Facts { was: guarded, ..runs }, Facts { uses_dirs: true, ..freed }];
+        assert!(strays.into_iter().all(|facts| facts.is_claimed() && !facts.is_own()));
+        assert!(!rests.is_own() && !Facts { fault: None, was: own, ..rests }.is_own(), "these get their first guard");
+    }
+
+    #[test]
+    fn a_guard_takes_a_kills_file_along() {
+        let root = tempfile::tempdir().unwrap();
+        let files =
+            [root.path().join(UNITS).join("db.service.d/guard"), unit::no_stop_file(root.path(), "db.service.d".as_ref())];
+        files.iter().for_each(|path| write(path, "").unwrap());
+        remove_guard(&files[0]).unwrap();
+        assert!(!files[1].exists());
     }
 }

@@ -33,12 +33,12 @@ pub(super) fn open(path: PathBuf) -> io::Result<PipeWriter> {
 }
 
 /// A line of Pulsar's own.
-pub(super) fn note(text: &str) -> String {
+pub(crate) fn note(text: &str) -> String {
     let now = UNIX_EPOCH + Duration::from_secs(cluster::shell::clock::unix_seconds());
     format!("{} pulsar: {text}\n", humantime::format_rfc3339_seconds(now))
 }
 
-pub(super) fn append(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub(crate) fn append(path: &Path, bytes: &[u8]) -> io::Result<()> {
     if path.metadata().is_ok_and(|file| file.len() >= BYTES_MAX) {
         std::fs::rename(path, path.with_extension("log.1"))?;
     }

@@ -4,9 +4,10 @@
 //! - `cgroup`, `unit` and `addresses` are its means, and `launch` is the last step before a program.
 //! - `rehearse` tries the steps of a start in the daemon, without their effects.
 //! - `descendants` finds the processes that have left their control group, and `guard` lets no unit run without a keeper.
+//! - `writers` finds the processes that work in a service's directories.
 //! - `traces` finds and removes what a keeper has left, also without a daemon.
 
-mod addresses;
+pub(crate) mod addresses;
 mod announce;
 pub(crate) mod cgroup;
 mod descendants;
@@ -19,3 +20,4 @@ pub(crate) mod program;
 pub(crate) mod rehearse;
 pub(crate) mod traces;
 pub(crate) mod unit;
+pub(crate) mod writers;

@@ -310,7 +310,7 @@ impl Program {
     async fn kill_escaped(self: &Arc<Self>) {
         let Some(descendants) = self.descendants().filter(|_| self.member.spec.fence == Fence::Checked) else { return };
         let look = self.blocking(move |this| {
-            if let Some(why) = descendants.escape() {
+            if let Some(why) = descendants.escape(this.unit().as_ref()) {
                 let why = Reason::Escaped(format!("{why}; {WAIVER}"));
                 let _ = this.shared.inputs.send(Input::Exited(this.member.name.clone(), why));
                 descendants.kill();

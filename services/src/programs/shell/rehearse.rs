@@ -35,6 +35,7 @@ has() {
     case $1$2 in
         -e*) test -e "$2" ;;
         */*) test -f "$2" && test -x "$2" ;;
+        -c*) command -v "$2" >/dev/null ;;
         *) (set -f; IFS=:; for dir in $PATH; do has -x "${dir:-.}/$2" && exit; done; exit 1) ;;
     esac
 }
@@ -47,6 +48,8 @@ echo "owner $(command -p stat -c %u .)"
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Need {
     Program(String),
+    /// The first word of a line, which the shell may know by itself.
+    Word(String),
     Path(String),
 }
 
@@ -59,12 +62,13 @@ struct Outline {
 }
 
 pub(crate) async fn run(site: &Site, rehearsal: Rehearsal) -> Option<Findings> {
-    let (Rehearsal { name, spec, mount, more_mounts, is_fit, .. }, own) = (rehearsal, site.address);
+    let (Rehearsal { name, spec, lines, mount, more_mounts, is_fit, .. }, own) = (rehearsal, site.address);
     let copy = spec.clone();
-    let Outline { mut found, needs, user } = spawn_blocking(move || outline(&copy, own, is_fit)).await.ok()?;
+    let Outline { mut found, mut needs, user } = spawn_blocking(move || outline(&copy, own, is_fit)).await.ok()?;
     if !is_fit || found.fault.is_some() {
         return Some(found);
     }
+    needs.extend(lines.iter().filter_map(|line| first_word(line)).map(|word| Need::Word(word.into())));
     let names = [("PULSAR_SERVICE", name.as_str()), ("PULSAR_NODE", &site.node), ("PULSAR_TERM", "0")];
     let env = names.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).chain(spec.env.clone()).collect();
     let plan = Plan { user: spec.user().into(), env, dir: spec.dir.clone(), mount, more_mounts, ..Plan::default() };
@@ -75,6 +79,7 @@ pub(crate) async fn run(site: &Site, rehearsal: Rehearsal) -> Option<Findings> {
     if !needs.is_empty() || spec.dir.is_some() {
         let pairs = needs.iter().flat_map(|need| match need {
             Need::Program(path) => ["-x".into(), path.clone()],
+            Need::Word(word) => ["-c".into(), word.clone()],
             Need::Path(path) => ["-e".into(), path.clone()],
         });
         match launch(&shell(SEARCH, ["sh".into()].into_iter().chain(pairs).collect()), Stdio::piped(), TIME_MAX).await? {
@@ -83,7 +88,9 @@ pub(crate) async fn run(site: &Site, rehearsal: Rehearsal) -> Option<Findings> {
                 match said.trim().split_once(' ').and_then(|(word, number)| Some((word, number.parse::<u32>().ok()?))) {
                     Some(("lacks", at)) => {
                         found.fault = needs.get(at as usize).map(|need| match need {
-                            Need::Program(path) => format!("has no program {path:?} that {} can run", spec.user()),
+                            Need::Program(path) | Need::Word(path) => {
+                                format!("has no program {path:?} that {} can run", spec.user())
+                            }
                             Need::Path(path) => format!("has no {path:?}, which it needs"),
                         });
                     }
@@ -100,6 +107,12 @@ pub(crate) async fn run(site: &Site, rehearsal: Rehearsal) -> Option<Findings> {
         found.check = Some(judge(ended.map(|ended| ended.map(|(status, _)| status)), spec.check_timeout()));
     }
     Some(found)
+}
+
+/// The program of a line for the shell, if that is plain to see. Files in `/run` appear only with the start.
+fn first_word(line: &str) -> Option<&str> {
+    let is_plain = |word: &&str| word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte));
+    line.split_whitespace().next().filter(is_plain).filter(|word| !word.starts_with("/run/"))
 }
 
 /// See [`Findings::users`]. A unit that runs as root often becomes the owner of its directory. This blocks.
@@ -222,6 +235,8 @@ mod tests {
         };
         assert!(search("-x sh -x bin/sh -e /etc").starts_with("owner "));
         assert_eq!(["-x sh -x cd", "-e /etc -x /etc", "-x sh -x /etc/passwd", "-x sh -e /e*"].map(search), ["lacks 1\n"; 4]);
+        assert_eq!(search("-c cd -c if -c sh -c /bin/sh -c no-such-program"), "lacks 4\n");
+        assert_eq!(["a/b -c | d", "A=1 b", "! a", "$A"].map(first_word), [Some("a/b"), None, None, None]);
     }
 
     #[test]

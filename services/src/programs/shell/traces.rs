@@ -134,7 +134,8 @@ impl Keepers {
             let left = groups.filter(|group| group.child("main").exists() && group.child("main").is_empty());
             let names = left.filter_map(|group| Name::try_from(group.name()?.strip_prefix("service-")?.to_owned()).ok());
             found.extend(names.map(|name| (name, "its program has left its control group".into())));
-            found.extend(traces.descendants.iter().filter_map(|own| Some((own.service.clone(), own.escape()?))));
+            let escape = |own: &Descendants| own.escape(traces.units.iter().find(|unit| unit.cgroup == own.home));
+            found.extend(traces.descendants.iter().filter_map(|own| Some((own.service.clone(), escape(own)?))));
         }
         found
     }

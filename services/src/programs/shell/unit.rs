@@ -30,6 +30,11 @@ pub fn has_systemd() -> bool {
     Path::new(RUNTIME_UNITS).is_dir()
 }
 
+/// The place of [`NO_STOP`] below a root directory, for the unit whose drop-ins have this directory.
+pub(super) fn no_stop_file(root: &Path, dir: &std::ffi::OsStr) -> PathBuf {
+    root.join(RUNTIME_UNITS.trim_start_matches('/')).join(dir).join(NO_STOP.0)
+}
+
 /// Whether the machine shuts down. systemd then stops the units before their keeper.
 pub(crate) fn is_shutting_down() -> bool {
     let output = Command::new("systemctl").arg("is-system-running").stdin(Stdio::null()).output();
@@ -245,6 +250,25 @@ impl Unit {
         found.get("ActiveState") == "active" && found.get("Job").is_empty() && self.cgroup.is_empty()
     }
 
+    /// Whether the unit runs, starts or stops. This needs the same properties.
+    pub(super) fn is_busy(&self, found: &Properties) -> bool {
+        !(matches!(found.get("ActiveState"), "inactive" | "failed") && found.get("Job").is_empty() && self.cgroup.is_empty())
+    }
+
+    /// Whether systemd waits for one of the unit's commands, such as `ExecReload=`.
+    pub(super) fn runs_command(&self) -> bool {
+        Properties::of(&self.name, "ControlPID").is_ok_and(|found| !matches!(found.get("ControlPID"), "" | "0"))
+    }
+
+    /// Gives the unit its commands for a stop back, after a kill that has ended late. Returns whether systemd must reload.
+    pub(super) fn restore_stop(&self) -> bool {
+        let is_late = self.file(NO_STOP.0).exists() && self.has_ended();
+        if is_late {
+            self.tidy();
+        }
+        is_late
+    }
+
     /// Says why a start has failed that systemd calls good.
     pub(super) fn empty_start(&self) -> Option<String> {
         let why = || {
@@ -307,9 +331,7 @@ impl Unit {
     }
 
     fn has_ended(&self) -> bool {
-        let is_idle =
-            |found: Properties| matches!(found.get("ActiveState"), "inactive" | "failed") && found.get("Job").is_empty();
-        self.cgroup.is_empty() && Properties::of(&self.name, "ActiveState,Job").is_ok_and(is_idle)
+        self.cgroup.is_empty() && Properties::of(&self.name, "ActiveState,Job").is_ok_and(|found| !self.is_busy(&found))
     }
 
     fn tidy(&self) {

@@ -54,7 +54,7 @@ postgres() {
     local node began
     create_database
     refused 'as postgresql@NAME' on 1 pulsar ha add db --unit postgresql --dir /mnt/pg
-    on 1 pulsar ha add db --unit "postgresql@$VERSION-main" --dir /mnt/pg --ip $ADDRESS --check 'pg_isready -q'
+    on 1 pulsar ha add db --unit "postgresql@$VERSION-main" --dir /mnt/pg --ip $ADDRESS --check 'setpriv --reuid postgres pg_isready -q'
     shows db '"node": "n1"'
     ask 'create table t as select generate_series(1, 1000)'
     began=$(ask 'select pg_postmaster_start_time()')
@@ -119,6 +119,54 @@ strays() {
     on 3 systemctl stop old
 }
 
+# The server works in the directory that /place.txt names on its machine.
+own() {
+    everywhere 'cp /usr/bin/sleep /var/tmp/own; mkdir -p /mnt/own; echo /mnt/own >/place.txt'
+    unit own '[Service]\nExecStart=sh -c "cd $$(cat /place.txt); exec /var/tmp/own 999"\nExecStop=touch /own-stopped'
+    on 3 sh -ec 'echo /var/tmp >/place.txt; systemctl start own'
+    on 2 sh -ec 'pulsar allow nobody; systemctl start own'
+    for node in 1 2; do on 1 pulsar node label n$node role=db; done
+    : The start waits if n2 reports its instance in time.
+    on 1 pulsar ha add own --unit own --dir /mnt/own --on role=db || true
+    soon shows own 'it does not allow root'
+    : A server on the shared directory dies, although it is older than the guard.
+    on 2 pulsar allow root
+    soon shows own '"state": "running"'
+    soon is_on own 'n1 n3'
+    : Neither a label nor a new consent ends the own server of n3, or keeps it from a restart.
+    on 1 pulsar node label n3 role=db
+    soon shows own 'enables the unit for itself'
+    on 3 pulsar allow nobody
+    soon shows own 'it does not allow root'
+    on 3 pulsar allow root
+    soon shows own 'own server of n3'
+    is_on own 'n1 n3'
+    [ "$(guards)" = 2 ]
+    [ "$(echo root?/own-stopped)" = 'root?/own-stopped' ]
+    on 3 systemctl restart own
+    on 1 pulsar ha set own on=n1,n2
+
+    : The end of a maintenance adopts a unit that runs, and no command stops it before.
+    on 1 pulsar ha maintenance own
+    on 1 systemctl stop own
+    soon shows own '"state": "waiting"'
+    on 1 pulsar ha set own 'before_start=touch /claimed'
+    on 1 systemd-run -q --unit by-hand --working-directory /mnt/own sleep 999
+    refused 'works in its directory' on 1 pulsar ha maintenance own --cancel
+    on 1 sh -ec 'systemctl stop by-hand; systemctl start own'
+    refused 'is in maintenance' on 1 pulsar ha restart own
+    on 1 pulsar ha maintenance own --cancel
+    [ ! -e root1/claimed ]
+    : Otherwise it runs the newest line before the start.
+    on 1 pulsar ha maintenance own
+    on 1 systemctl stop own
+    soon shows own '"state": "waiting"'
+    on 1 pulsar ha maintenance own --cancel
+    [ -e root1/claimed ]
+    on 1 pulsar ha remove own
+    on 3 systemctl stop own
+}
+
 escapes() {
     for node in 1 2 3; do
         cp -r /etc/{pam.d,security,login.defs} "root$node/etc"
@@ -133,6 +181,12 @@ escapes() {
     : A check may use su.
     on 1 pulsar ha add app --check 'su daemon -s /bin/sh -c "sleep 1"' -- sleep 999
     on 1 pulsar ha remove app
+    : So may the commands of a unit that systemd waits for.
+    unit polite '[Service]\nExecStart=sleep 999\nExecReload=su daemon -s /bin/sh -c "sleep 3"'
+    on 1 pulsar ha add polite --unit polite
+    on 1 pulsar ha reload polite
+    shows polite '"starts": 1'
+    on 1 pulsar ha remove polite
 
     unit kernel '[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=touch /serving\nExecStop=rm /serving'
     refused --unfenced on 1 pulsar ha add kernel --unit kernel
@@ -157,7 +211,7 @@ consent() {
 }
 
 all() {
-    [ $# -gt 0 ] || set -- postgres strays escapes consent
+    [ $# -gt 0 ] || set -- postgres strays own escapes consent
     for part; do $part; done
 }
 

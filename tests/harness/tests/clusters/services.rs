@@ -387,9 +387,29 @@ fn moves_need_a_node_that_could_start() {
 
     inside(&cluster, 3, card);
     refused(&cluster, 2, &words("node standby n1"), "n1 takes services again, and job runs on n1");
+    refused(&cluster, 2, &words("node standby n1"), "n3 has failed its last start");
+    refused(&cluster, 2, &words("ha set job check=pg_isredy"), "has no program \"pg_isredy\"");
     inside(&cluster, 2, card);
     on(&cluster, 2, "ha move job n2");
     refused(&cluster, 2, &words("ha move job n3"), "n3 has not taken it, so job runs on n2");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn addresses_change_without_a_restart() {
+    let cluster = with_network();
+    add(&cluster, "echo --on n1 --ip 10.77.0.80", "python3", ECHO);
+    let first = ask(&cluster, 2, "10.77.0.80");
+    assert!(on(&cluster, 2, "ha set echo ip=10.77.0.80,fd00::80").contains("without a restart"));
+    assert_eq!((addresses(&cluster, 1), ask(&cluster, 2, "fd00::80")), (2, first.clone()));
+    on(&cluster, 2, "ha set echo ip=10.77.0.82");
+    assert_eq!((addresses(&cluster, 1), ask(&cluster, 2, "10.77.0.82")), (0, first));
+    // A node that is down is a machine like any other.
+    cluster.verb("stop", &[3]);
+    inside(&cluster, 3, "ip address add 10.77.0.81/24 dev eth0; ip address add fd00::81/64 dev eth0 nodad");
+    for ip in ["10.77.0.81", "fd00::81"] {
+        refused(&cluster, 1, &["ha", "add", "web", "--ip", ip], &format!("has the address {ip} already; remove it there"));
+    }
 }
 
 #[test]
@@ -414,6 +434,10 @@ fn the_administrator_tunes_and_repairs_a_service() {
     sh(&dir, "kill -9 $(cat pid)");
     soon("it has ended", || service(&cluster, 1, "job")["state"] == "waiting");
     assert_eq!((diary(), code("ha status -x job")), (String::new(), 1));
+    refused(&cluster, 1, &words("ha set job env=A=1"), "is in maintenance");
+    let server = fs::File::create(cluster.mount(2).join("log/server")).unwrap();
+    refused(&cluster, 1, &words("ha maintenance job --cancel"), "on n2 works in its directory");
+    drop(server);
     on(&cluster, 1, "ha maintenance job --cancel");
     assert_eq!(diary(), "n2 ");
 

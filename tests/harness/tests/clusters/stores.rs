@@ -171,6 +171,29 @@ fn slow_reads_and_large_replies_harm_nobody() {
 }
 
 #[test]
+#[ignore = "long: moves much data"]
+fn answers_wait_for_a_slow_link() {
+    let cluster = with_network();
+    on(&cluster, 1, "kv add s --listen 6379 --on n1");
+    inside(&cluster, 1, "tc qdisc replace dev eth0 root tbf rate 400mbit burst 1mb latency 50ms");
+    Caller::new(&cluster, 2).ask(&format!("set k {}", "x".repeat(1_000_000)));
+    let peak_kib = || {
+        let all = cluster.daemons().into_iter().map(|pid| fs::read_to_string(format!("/proc/{pid}/status")).unwrap());
+        let peak = |line: &str| line.strip_prefix("VmHWM:")?.trim_end_matches("kB").trim().parse::<u64>().ok();
+        all.filter_map(|text| text.lines().find_map(peak)).sum::<u64>()
+    };
+    let (before, mut clients) = (peak_kib(), Vec::from_iter((0..300).map(|_| connect(&cluster, 2).unwrap())));
+    clients.iter_mut().for_each(|client| client.write_all(b"get k\r\n").unwrap());
+    std::thread::scope(|scope| {
+        for client in clients {
+            scope.spawn(|| assert_eq!(BufReader::new(client).lines().nth(1).unwrap().unwrap().len(), 1_000_000));
+        }
+    });
+    let growth = peak_kib() - before;
+    assert!(growth < 256 << 10, "the daemons have taken {growth} KiB for 300 MB of answers");
+}
+
+#[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_store_lives_from_add_to_remove() {
     let cluster = with_network();
@@ -275,4 +298,8 @@ fn services_survive_the_loss_of_journals() {
         said.contains("running") && said.contains(&format!(" n{survivor} "))
     });
     assert_eq!(on(&cluster, survivor, "apply --print"), printed);
+    refused(&cluster, survivor, &["fs", "rename", "pulsar.journals", "other"], "remove them first");
+    on(&cluster, survivor, "fs delete pulsar.journals --yes");
+    on(&cluster, survivor, "kv remove s --yes");
+    assert!(on(&cluster, survivor, "kv add s --listen 6379").contains("has only 1 of 2 copies"));
 }
