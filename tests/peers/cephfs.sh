@@ -1,5 +1,5 @@
 #!/bin/bash
-# CephFS with two copies: an OSD on each node. Monitor, manager and metadata server are on node 3, equally far from both mounts.
+# CephFS with two copies: an OSD on each node. Monitor, manager and metadata server are on node 3, equally far from the others.
 set -euo pipefail
 # shellcheck source-path=SCRIPTDIR source=common.sh
 . "$(dirname "$0")/common.sh"
@@ -15,7 +15,7 @@ is_clean() { cli pg stat | grep -E '^(6[4-9]|[7-9][0-9]|[0-9]{3,}) pgs: \1 activ
 
 up() {
     local node uuid
-    mkdir -p "$dir"/{n1,n2,run,mon.a,mgr.a,mds.a,osd.0,osd.1,osd.2}
+    mkdir -p "$dir"/{n1,n2,n3,run,mon.a,mgr.a,mds.a,osd.0,osd.1,osd.2}
     cd "$dir"
     cat >ceph.conf <<CONF
 [global]
@@ -62,7 +62,7 @@ CONF
     within 120 has_mds
     within 120 is_clean
 
-    for node in 1 2; do
+    for node in 1 2 3; do
         serve "cephfs-client$node" "$node" ceph-fuse -f "$dir/n$node"
         within 60 is_mounted "$dir/n$node"
     done

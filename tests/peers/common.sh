@@ -47,7 +47,7 @@ is_mounted() { cut -d' ' -f2 /proc/self/mounts | grep -Fx -- "$1" >/dev/null; }
 # remove PEER: unmounts a peer, ends its processes and frees its space, however far its set-up came.
 remove() {
     local mount
-    for mount in "$WORK/fs/$1"/n{1,2}; do
+    for mount in "$WORK/fs/$1"/n{1,2,3}; do
         if is_mounted "$mount"; then umount --lazy --no-canonicalize --internal-only "$mount"; fi
     done
     stop "$1-"

@@ -19,7 +19,7 @@ has_bricks() { [ "$(cli volume status bench detail | grep -c '^Online *: Y')" = 
 
 up() {
     local node bricks=()
-    mkdir -p "$dir"/n{1,2} "$dir"/root{1,2,3}/{run/gluster,var/lib/glusterd,var/log/glusterfs}
+    mkdir -p "$dir"/n{1,2,3} "$dir"/root{1,2,3}/{run/gluster,var/lib/glusterd,var/log/glusterfs}
     for node in 1 2 3; do
         # The bricks detach from glusterd. In its PID namespace, they still end with it.
         serve "glusterfs-server$node" "$node" unshare --pid --fork --kill-child --mount-proc \
@@ -33,7 +33,7 @@ up() {
     cli volume start bench
     within 60 has_bricks
 
-    for node in 1 2; do
+    for node in 1 2 3; do
         serve "glusterfs-client$node" "$node" glusterfs --no-daemon --log-file=/dev/stderr \
             --volfile-server="10.77.0.$node" --volfile-id=bench "$dir/n$node"
         within 30 is_mounted "$dir/n$node"

@@ -7,7 +7,7 @@ here=$(dirname "$(realpath "$0")")
 
 usage() {
     cat <<USAGE
-usage: $0 [--ram] [--delay MS] [--only PEER,...] [--fio] [--keep] [-- BENCH OPTIONS]
+usage: $0 [--ram] [--delay MS] [--mbit MBIT] [--only PEER,...] [--fio] [--keep] [-- BENCH OPTIONS]
        $0 --down
 
 Measures Pulsar and its peers on the same three nodes, with two copies. Needs root.
@@ -15,6 +15,7 @@ Writes speed.svg and speed.json into the current directory. Installs missing Deb
 
   --ram            Put all disks on a tmpfs
   --delay MS       Delay the network while bench runs
+  --mbit MBIT      Limit each direction of each node's link to this many Mbit/s
   --only PEER,...  Set up only these of moosefs, glusterfs and cephfs
   --fio            Also run tests/fio/run.sh on each file system, into fio-NAME.json
   --keep           Leave everything up afterwards
@@ -23,7 +24,11 @@ Writes speed.svg and speed.json into the current directory. Installs missing Deb
   PULSAR, BENCH    The binaries [default: built with 'cargo build --profile dist']
   PEERS_DIR        The work directory, new or empty [default: /var/tmp/pulsar-peers]
 
-A peer that cannot start is left out, and the exit status is then 1.
+A peer that cannot start is left out, and the exit status is then 1. It is 3 if Pulsar gives a wrong result.
+
+Examples:
+  $0 --ram --only moosefs --delay 1 -- --base moosefs --jobs sharing --runs 5
+  $0 --ram --only moosefs --mbit 80 -- --base moosefs --jobs apart,segments --mib 96
 USAGE
 }
 
@@ -112,11 +117,14 @@ remove_all() {
     rm -rf --one-file-system "$WORK" || exit 1
 }
 
+# place NAME: the argument of bench for a file system.
+place() { echo "$1=$WORK/fs/$1/n1,$WORK/fs/$1/n2,$WORK/fs/$1/n3"; }
+
 show_kept() {
     local name
     stop step TERM
     echo "These mounts stay up:"
-    for name in "${up[@]}"; do echo "  $name=$WORK/fs/$name/n1,$WORK/fs/$name/n2"; done
+    for name in "${up[@]}"; do echo "  $(place "$name")"; done
     echo "The switch is $NETNS-switch. Remove everything with: $down_command"
 }
 
@@ -129,7 +137,7 @@ finish() {
     exit "$1"
 }
 
-kept='' ram='' delay='' fio='' keep='' down='' peers=(moosefs glusterfs cephfs) words=$#
+kept='' ram='' delay='' mbit='' fio='' keep='' down='' peers=(moosefs glusterfs cephfs) words=$#
 while (($#)); do
     case $1 in
         --ram) ram=1 ;;
@@ -139,6 +147,10 @@ while (($#)); do
         --delay)
             [[ ${2:-} =~ ^[0-9]+(\.[0-9]+)?$ ]] || misuse "--delay needs a number of milliseconds"
             delay=$2
+            shift ;;
+        --mbit)
+            [[ ${2:-} =~ ^[1-9][0-9]{0,5}$ ]] || misuse "--mbit needs a whole number of Mbit/s"
+            mbit=$2
             shift ;;
         --only)
             [[ ${2:-}, =~ ^((moosefs|glusterfs|cephfs),)+$ ]] || misuse "--only needs a list of moosefs, glusterfs and cephfs"
@@ -211,14 +223,17 @@ for peer in "${peers[@]}"; do
     fi
 done
 kept=$keep
+if [ "$mbit" ]; then "$PULSAR" dev slow --dir "$WORK/fs/pulsar" --mbit "$mbit" 1 2 3 >/dev/null; fi
 
 # bench refuses an option that comes twice, so the caller's own replace these.
-options=()
+options=(--coherent pulsar)
 for default in --base=pulsar --plot=speed.svg --json=speed.json; do
     [[ " $* " == *" ${default%=*}"[\ =]* ]] || options+=("${default%=*}" "${default#*=}")
 done
+# Only root can read the meters.
+[[ " $* " == *" --user"[\ =]* ]] || options+=(--meters "pulsar=$WORK/fs/pulsar")
 if [ "$delay" ]; then options+=(--delay "$delay" --switch "$NETNS-switch"); fi
-for name in "${up[@]}"; do options+=("$name=$WORK/fs/$name/n1,$WORK/fs/$name/n2"); done
+for name in "${up[@]}"; do options+=("$(place "$name")"); done
 step "$BENCH" "${options[@]}" "$@"
 
 if [ "$fio" ]; then

@@ -73,6 +73,12 @@ impl WideTree {
         WideTree { files: (0..files).map(path).collect() }
     }
 
+    /// The paths of the files.
+    #[must_use]
+    pub fn files(&self) -> &[PathBuf] {
+        &self.files
+    }
+
     /// Creates the directories and the files.
     pub fn create(&self) -> io::Result<()> {
         for files in self.files.chunks(Self::WIDTH) {

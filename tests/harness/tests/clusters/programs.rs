@@ -35,16 +35,22 @@ fn script(name: &str, env: &[(&str, &str)]) {
 
 #[test]
 #[ignore = "long: runs all jobs of the benchmark; alone, because it calls sync"]
-fn the_benchmark_measures_two_nodes() {
+fn the_benchmark_measures_three_nodes() {
     let cluster = RealCluster::up(&Options::default());
     let mounts = cluster.mounts();
     let plot = cluster.dir().join("plot.svg");
     let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
     command.args(["--runs", "1", "--seconds", "0.05", "--mib", "8", "--plot"]).arg(&plot);
-    command.arg(format!("n1={},{}", mounts[0].display(), mounts[1].display())).arg(format!("n2={}", mounts[1].display()));
+    command.args(["--coherent", "n1", "--meters"]).arg(format!("n1={}", cluster.dir().display()));
+    let [one, two, three] = [0, 1, 2].map(|node| mounts[node].display());
+    command.args([format!("n1={one},{two},{three}"), format!("n2={two}")]);
     let output = run(command, LONG).unwrap_or_else(|e| panic!("{e}\n{}", cluster.logs()));
     assert_eq!(output.code, 0, "{}{}", output.text, output.errors);
-    assert!(output.text.contains("| another node's files: stat | per s |"), "{}", output.text);
+    for row in
+        ["| another node's files: stat | per s |", "| spool: its median listing | ms |", "| pages: disk reads for each call |"]
+    {
+        assert!(output.text.contains(row), "{}", output.text);
+    }
     assert!(std::fs::read_to_string(plot).unwrap().ends_with("</svg>\n"));
     cluster.fsck(1);
 }

@@ -1,9 +1,13 @@
 //! The jobs that call the file system directly.
 
+use crate::calls::Calls;
+use crate::meters::Meters;
 use crate::{Effort, Place};
 use cluster::prng::Prng;
 use harness::cluster::clock;
 use harness::trees::{SourceTree, WideTree, outwait_lifetimes};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
@@ -42,6 +46,23 @@ pub(crate) struct Figure {
     pub(crate) job: &'static str,
     pub(crate) value: f64,
     pub(crate) unit: Unit,
+    /// `None` if the job runs another program, or has no rate.
+    pub(crate) longest_ms: Option<f64>,
+}
+
+impl Figure {
+    pub(crate) fn new(job: &'static str, value: f64, unit: Unit) -> Figure {
+        Figure { job, value, unit, longest_ms: None }
+    }
+
+    pub(crate) fn rate(job: &'static str, calls: &Calls) -> Figure {
+        Figure { job, value: calls.per_second(), unit: Unit::PerSecond, longest_ms: Some(calls.longest_ms()) }
+    }
+
+    /// The speed of steps that each move one [`PIECE`].
+    pub(crate) fn stream(job: &'static str, calls: &Calls) -> Figure {
+        Figure { value: calls.per_second() * PIECE as f64 / 1e6, unit: Unit::MegabytesPerSecond, ..Figure::rate(job, calls) }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +71,8 @@ pub(crate) enum Unit {
     PerSecond,
     Seconds,
     Milliseconds,
+    /// The work for each step.
+    Count,
 }
 
 pub(crate) const SUITES: &[Suite] = &[
@@ -64,45 +87,53 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("wide tree", wide_tree).everyday().after_pause(wide_tree_after_pause),
 ];
 
-const BLOCK: usize = 4096;
-const PIECE: usize = 1 << 20;
+pub(crate) const BLOCK: usize = 4096;
+pub(crate) const PIECE: usize = 1 << 20;
 
 /// A work directory, which the job removes afterwards.
 pub(crate) struct Work<'a> {
     pub(crate) dir: PathBuf,
     /// The same directory on another node.
     pub(crate) other: Option<PathBuf>,
+    /// The same directory on a third node.
+    pub(crate) third: Option<PathBuf>,
+    pub(crate) meters: Option<&'a Meters>,
+    pub(crate) turn: u32,
     pub(crate) effort: Effort,
     pub(crate) tree: &'a SourceTree,
+    /// The wrong results so far, and how often each has occurred.
+    pub(crate) wrong: Mutex<BTreeMap<String, u64>>,
 }
 
 impl<'a> Work<'a> {
-    pub(crate) fn new(place: &Place, effort: Effort, tree: &'a SourceTree) -> Result<Work<'a>, String> {
+    pub(crate) fn new(place: &'a Place, turn: u32, effort: Effort, tree: &'a SourceTree) -> Result<Work<'a>, String> {
         static MADE: AtomicU32 = AtomicU32::new(0);
         let name = format!("bench-{}-{}", std::process::id(), MADE.fetch_add(1, Ordering::Relaxed));
-        let dir = place.dir.join(&name);
+        let dir = place.dirs[0].join(&name);
         fs::create_dir(&dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
-        Ok(Work { dir, other: place.other.as_ref().map(|other| other.join(name)), effort, tree })
+        let [other, third] = [1, 2].map(|node| place.dirs.get(node).map(|dir| dir.join(&name)));
+        Ok(Work { dir, other, third, meters: place.meters.as_ref(), turn, effort, tree, wrong: Mutex::default() })
     }
 
-    /// Repeats a step until the time is up. Returns the steps per second.
-    pub(crate) fn rate(&self, most: u64, mut step: impl FnMut(u64) -> io::Result<()>) -> io::Result<f64> {
-        let begun = clock();
-        let mut done = 0;
-        while done < most && (done % 16 != 0 || clock().saturating_sub(begun) < self.effort.time) {
-            step(done)?;
-            done += 1;
+    /// Repeats a step until the time is up, and at most `most` times.
+    pub(crate) fn repeat(&self, most: u64, mut step: impl FnMut(u64) -> io::Result<()>) -> io::Result<Calls> {
+        let mut calls = Calls::since(clock());
+        for done in 0..most {
+            calls.step(|| step(done))?;
+            if calls.span() >= self.effort.time {
+                break;
+            }
         }
-        Ok(done as f64 / seconds_since(begun))
+        Ok(calls)
     }
 
-    /// Reads a new file on the other node if there is one, because the writer's daemon may have cached it. Returns the MB per second.
-    fn read_cold(&self, name: &str, piece: &[u8]) -> io::Result<Option<f64>> {
+    /// Reads a new file on the other node if there is one, because the writer's daemon may have cached it.
+    fn read_cold(&self, job: &'static str, name: &str, piece: &[u8]) -> io::Result<Option<Figure>> {
         if let Err(e) = drop_caches() {
             eprintln!("no cold read, because the caches cannot be emptied: {e}");
             return Ok(None);
         }
-        read_in_order(&self.other.as_ref().unwrap_or(&self.dir).join(name), piece).map(Some)
+        Ok(Some(Figure::stream(job, &read_in_order(&self.other.as_ref().unwrap_or(&self.dir).join(name), piece)?)))
     }
 }
 
@@ -111,13 +142,33 @@ impl Drop for Work<'_> {
         if let Err(e) = fs::remove_dir_all(&self.dir) {
             eprintln!("cannot remove {}: {e}", self.dir.display());
         }
-        // This job's dirty data must not slow the next job.
-        nix::unistd::sync();
     }
 }
 
 pub(crate) fn seconds_since(begun: Duration) -> f64 {
     clock().saturating_sub(begun).as_secs_f64().max(1e-6)
+}
+
+/// Times a step for each item, however long they take.
+pub(crate) fn each<T>(items: impl IntoIterator<Item = T>, mut step: impl FnMut(T) -> io::Result<()>) -> io::Result<Calls> {
+    let mut calls = Calls::since(clock());
+    items.into_iter().try_for_each(|item| calls.step(|| step(item)))?;
+    Ok(calls)
+}
+
+/// Runs a closure in several threads, which get the numbers from 0.
+pub(crate) fn at_once<T: Send>(count: usize, run: impl Fn(usize) -> io::Result<T> + Sync) -> io::Result<Vec<T>> {
+    let run = &run;
+    std::thread::scope(|scope| {
+        let running: Vec<_> = (0..count).map(|thread| scope.spawn(move || run(thread))).collect();
+        running.into_iter().map(|thread| thread.join().unwrap_or_else(|_| Err(io::Error::other("a thread panicked")))).collect()
+    })
+}
+
+/// The common rate of several threads.
+pub(crate) fn in_threads(job: &'static str, count: usize, run: impl Fn(usize) -> io::Result<Calls> + Sync) -> io::Result<Figure> {
+    let none = Calls::since(clock());
+    Ok(Figure::rate(job, &at_once(count, run)?.into_iter().fold(none, Calls::join)))
 }
 
 /// Drops the kernel's caches, which needs root.
@@ -134,34 +185,24 @@ pub(crate) fn random(length: usize, seed: u64) -> Vec<u8> {
 fn large_file(work: &Work) -> io::Result<Vec<Figure>> {
     let path = work.dir.join("large");
     let piece = random(PIECE, 1);
-    let pieces = work.effort.bytes / PIECE as u64;
-    let rate = |begun| (pieces * PIECE as u64) as f64 / 1e6 / seconds_since(begun);
-    let unit = Unit::MegabytesPerSecond;
-    let mut figures = Vec::new();
-
-    let begun = clock();
     let mut file = File::create(&path)?;
-    (0..pieces).try_for_each(|_| file.write_all(&piece))?;
-    file.sync_all()?;
-    figures.push(Figure { job: "write 1 MiB blocks, then fsync", value: rate(begun), unit });
-
-    if let Some(value) = work.read_cold("large", &piece)? {
-        figures.push(Figure { job: "read 1 MiB blocks from the disks", value, unit });
-    }
+    let mut writes = each(0..work.effort.bytes / PIECE as u64, |_| file.write_all(&piece))?;
+    writes.also(|| file.sync_all())?;
+    let mut figures = vec![Figure::stream("write 1 MiB blocks, then fsync", &writes)];
+    figures.extend(work.read_cold("read 1 MiB blocks from the disks", "large", &piece)?);
     read_in_order(&path, &piece)?;
-    figures.push(Figure { job: "read 1 MiB blocks again", value: read_in_order(&path, &piece)?, unit });
+    figures.push(Figure::stream("read 1 MiB blocks again", &read_in_order(&path, &piece)?));
     Ok(figures)
 }
 
-/// Reads a file that repeats `piece`, and returns the MB per second.
-fn read_in_order(path: &Path, piece: &[u8]) -> io::Result<f64> {
+/// Reads a file that repeats `piece`.
+fn read_in_order(path: &Path, piece: &[u8]) -> io::Result<Calls> {
     let (mut buffer, mut file) = (vec![0; PIECE], File::open(path)?);
-    let (length, begun) = (file.metadata()?.len(), clock());
-    (0..length / PIECE as u64).try_for_each(|_| file.read_exact(&mut buffer))?;
+    let reads = each(0..file.metadata()?.len() / PIECE as u64, |_| file.read_exact(&mut buffer))?;
     if buffer != piece {
         return Err(io::Error::other("the file has wrong contents"));
     }
-    Ok(length as f64 / 1e6 / seconds_since(begun))
+    Ok(reads)
 }
 
 /// Fills a file in random order, as a download does, and then reads it in order.
@@ -172,42 +213,31 @@ fn sparse_file(work: &Work) -> io::Result<Vec<Figure>> {
     places.sort_by_cached_key(|_| prng.next_u64());
     let file = File::create(work.dir.join("sparse"))?;
     file.set_len(length)?;
-    let begun = clock();
-    places.iter().try_for_each(|at| file.write_all_at(&piece[*at as usize % PIECE..][..BLOCK], *at))?;
-    file.sync_all()?;
-    let fill =
-        Figure { job: "fill a sparse file at random", value: places.len() as f64 / seconds_since(begun), unit: Unit::PerSecond };
-    let read = |value| Figure { job: "read that file in order", value, unit: Unit::MegabytesPerSecond };
-    Ok([fill].into_iter().chain(work.read_cold("sparse", &piece)?.map(read)).collect())
+    let mut writes = each(places, |at| file.write_all_at(&piece[at as usize % PIECE..][..BLOCK], at))?;
+    writes.also(|| file.sync_all())?;
+    let fill = Figure::rate("fill a sparse file at random", &writes);
+    Ok([fill].into_iter().chain(work.read_cold("read that file in order", "sparse", &piece)?).collect())
 }
 
 fn log(work: &Work) -> io::Result<Vec<Figure>> {
     let (mut file, block) = (File::create(work.dir.join("log"))?, random(BLOCK, 5));
     file.write_all(&random(4 * PIECE, 5))?;
     file.sync_all()?;
-    let value = work.rate(u64::MAX, |_| file.write_all(&block).and_then(|()| file.sync_all()))?;
-    Ok(vec![Figure { job: "append 4 KiB + fsync", value, unit: Unit::PerSecond }])
+    let calls = work.repeat(u64::MAX, |_| file.write_all(&block).and_then(|()| file.sync_all()))?;
+    Ok(vec![Figure::rate("append 4 KiB + fsync", &calls)])
 }
 
-/// Runs `step` in several threads, each with a file of its own. Returns the sum of their rates.
+/// Runs `step` in several threads, each with a file of its own.
 fn threads(
+    job: &'static str,
     work: &Work,
-    count: u64,
+    count: usize,
     open: &OpenOptions,
     step: impl Fn(&File, &mut Prng) -> io::Result<()> + Sync,
-) -> io::Result<f64> {
-    let step = &step;
-    std::thread::scope(|scope| {
-        let running: Vec<_> = (0..count)
-            .map(|thread| {
-                scope.spawn(move || {
-                    let file = open.open(work.dir.join(format!("blocks{thread}")))?;
-                    let mut prng = Prng::new(thread);
-                    work.rate(u64::MAX, |_| step(&file, &mut prng))
-                })
-            })
-            .collect();
-        running.into_iter().map(|thread| thread.join().unwrap_or_else(|_| Err(io::Error::other("a thread panicked")))).sum()
+) -> io::Result<Figure> {
+    in_threads(job, count, |thread| {
+        let (file, mut prng) = (open.open(work.dir.join(format!("blocks{thread}")))?, Prng::new(thread as u64));
+        work.repeat(u64::MAX, |_| step(&file, &mut prng))
     })
 }
 
@@ -225,14 +255,13 @@ fn blocks(work: &Work) -> io::Result<Vec<Figure>> {
     let write = |file: &File, prng: &mut Prng| file.write_all_at(&block, place(prng));
     let durable = |file: &File, prng: &mut Prng| write(file, prng).and_then(|()| file.sync_data());
     let mixed = |file: &File, prng: &mut Prng| if prng.below(10) < 7 { read(file, prng) } else { write(file, prng) };
-    let unit = Unit::PerSecond;
     let (reads, writes) = (File::options().read(true).clone(), File::options().read(true).write(true).clone());
     Ok(vec![
-        Figure { job: "write 4 KiB at random + fdatasync", value: threads(work, 1, &writes, durable)?, unit },
-        Figure { job: "write 4 KiB at random + fdatasync, 4 threads", value: threads(work, 4, &writes, durable)?, unit },
-        Figure { job: "read 4 KiB at random", value: threads(work, 1, &reads, read)?, unit },
-        Figure { job: "read and write 4 KiB at random (70:30), 2 threads", value: threads(work, 2, &writes, mixed)?, unit },
-        Figure { job: "write 4 KiB at random", value: threads(work, 1, &writes, write)?, unit },
+        threads("write 4 KiB at random + fdatasync", work, 1, &writes, durable)?,
+        threads("write 4 KiB at random + fdatasync, 4 threads", work, 4, &writes, durable)?,
+        threads("read 4 KiB at random", work, 1, &reads, read)?,
+        threads("read and write 4 KiB at random (70:30), 2 threads", work, 2, &writes, mixed)?,
+        threads("write 4 KiB at random", work, 1, &writes, write)?,
     ])
 }
 
@@ -241,75 +270,59 @@ const FILES_MAX: u64 = 5000;
 
 fn names(work: &Work) -> io::Result<Vec<Figure>> {
     let path = |name: &str, i: u64| work.dir.join(format!("{name}{i}"));
-    let count = std::cell::Cell::new(0);
-    let unit = Unit::PerSecond;
-    let create = work.rate(FILES_MAX, |i| {
-        count.set(i + 1);
-        File::create_new(path("a", i)).map(drop)
-    })?;
-    let made = count.get();
-    let stat = work.rate(made, |i| fs::metadata(path("a", i)).map(drop))?;
-    let rename = work.rate(made, |i| fs::rename(path("a", i), path("b", i)))?;
-    let unlink = work.rate(made, |i| match fs::remove_file(path("b", i)) {
+    let create = work.repeat(FILES_MAX, |i| File::create_new(path("a", i)).map(drop))?;
+    let made = create.steps();
+    let stat = work.repeat(made, |i| fs::metadata(path("a", i)).map(drop))?;
+    let rename = work.repeat(made, |i| fs::rename(path("a", i), path("b", i)))?;
+    let unlink = work.repeat(made, |i| match fs::remove_file(path("b", i)) {
         // The renames ran out of time before this one.
         Err(e) if e.kind() == io::ErrorKind::NotFound => fs::remove_file(path("a", i)),
         done => done,
     })?;
     Ok(vec![
-        Figure { job: "create", value: create, unit },
-        Figure { job: "stat", value: stat, unit },
-        Figure { job: "rename", value: rename, unit },
-        Figure { job: "unlink", value: unlink, unit },
+        Figure::rate("create", &create),
+        Figure::rate("stat", &stat),
+        Figure::rate("rename", &rename),
+        Figure::rate("unlink", &unlink),
     ])
 }
 
 fn directories(work: &Work) -> io::Result<Vec<Figure>> {
-    let value = work.rate(FILES_MAX, |i| fs::create_dir(work.dir.join(format!("d{i}"))))?;
-    Ok(vec![Figure { job: "mkdir", value, unit: Unit::PerSecond }])
+    let calls = work.repeat(FILES_MAX, |i| fs::create_dir(work.dir.join(format!("d{i}"))))?;
+    Ok(vec![Figure::rate("mkdir", &calls)])
 }
 
 fn small_files(work: &Work) -> io::Result<Vec<Figure>> {
     let block = random(BLOCK, 3);
     let path = |name: &str, i: u64| work.dir.join(format!("{name}{i}"));
-    let count = std::cell::Cell::new(0);
-    let unit = Unit::PerSecond;
-    let create = work.rate(FILES_MAX, |i| {
-        count.set(i + 1);
-        File::create_new(path("a", i))?.write_all(&block)
-    })?;
-    let made = count.get();
-    let read = |i| {
-        count.set(i + 1);
-        if fs::read(path("a", i))? == block { Ok(()) } else { Err(io::Error::other("a file has wrong contents")) }
-    };
-    let first = work.rate(made, read)?;
+    let create = work.repeat(FILES_MAX, |i| File::create_new(path("a", i))?.write_all(&block))?;
+    let read = |i| if fs::read(path("a", i))? == block { Ok(()) } else { Err(io::Error::other("a file has wrong contents")) };
+    let first = work.repeat(create.steps(), read)?;
     // The first pass may have run out of time before the last files.
-    let again = work.rate(count.get(), read)?;
+    let again = work.repeat(first.steps(), read)?;
     Ok(vec![
-        Figure { job: "create a file of 4 KiB", value: create, unit },
-        Figure { job: "open and read a file of 4 KiB", value: first, unit },
-        Figure { job: "open and read a file of 4 KiB again", value: again, unit },
+        Figure::rate("create a file of 4 KiB", &create),
+        Figure::rate("open and read a file of 4 KiB", &first),
+        Figure::rate("open and read a file of 4 KiB again", &again),
     ])
 }
 
 fn durable_files(work: &Work) -> io::Result<Vec<Figure>> {
     let block = random(BLOCK, 3);
     let dir = File::open(&work.dir)?;
-    let value = work.rate(FILES_MAX, |i| {
+    let calls = work.repeat(FILES_MAX, |i| {
         let mut file = File::create_new(work.dir.join(format!("s{i}")))?;
         file.write_all(&block)?;
         file.sync_all()?;
         dir.sync_all()
     })?;
-    Ok(vec![Figure { job: "create a file of 4 KiB + fsync + fsync of its directory", value, unit: Unit::PerSecond }])
+    Ok(vec![Figure::rate("create a file of 4 KiB + fsync + fsync of its directory", &calls)])
 }
 
 const WIDE_FILES: usize = 20_000;
 
 fn stat_pass(job: &'static str, tree: &WideTree) -> io::Result<Figure> {
-    let begun = clock();
-    tree.stat()?;
-    Ok(Figure { job, value: WIDE_FILES as f64 / seconds_since(begun), unit: Unit::PerSecond })
+    Ok(Figure::rate(job, &each(tree.files(), |file| Ok(nix::sys::stat::stat(file).map(drop)?))?))
 }
 
 fn wide_tree(work: &Work) -> io::Result<Vec<Figure>> {

@@ -1,33 +1,41 @@
-//! Measures file systems side by side: `bench [LABEL=]DIR[,DIR]… [--json FILE] [--plot FILE]`.
+//! Measures file systems side by side: `bench [LABEL=]DIR[,DIR[,DIR]]… [--json FILE] [--plot FILE]`.
 //!
 //! Each DIR is a directory on one file system. The jobs run in turns on all of them, so that other work on the machine slows all
 //! alike. The first one is the base of the ratios, unless `--base` names another. A second directory after a comma is the same
-//! directory on another node. It adds the jobs that work on files that the other node has made.
+//! directory on another node. It adds the jobs that work on files that the other node has made. A third one adds
+//! the jobs in which three nodes share files.
 //!
 //! `bench ext4=/var/tmp/x pulsar=/mnt/n1/x,/mnt/n2/x` compares a mount with the local disk.
 
+mod calls;
 mod delay;
 mod jobs;
+mod meters;
 mod nodes;
 mod null;
 mod programs;
 mod report;
+mod sharing;
 mod user;
 
 use clap::Parser;
 use harness::trees::SourceTree;
 use jobs::{Jobs, Suite, Work};
+use meters::Meters;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::str::FromStr;
 use std::time::Duration;
 use user::User;
 
+/// The exit status of all programs that find a difference between mounts.
+const WRONG: u8 = 3;
+
 /// Measures file systems side by side.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Directories on the file systems; the second DIR is the same one on another node
-    #[arg(required_unless_present_any = ["null", "serve_null"], value_name = "[LABEL=]DIR[,DIR]")]
+    /// Directories on the file systems; the second and third DIR are the same one on other nodes
+    #[arg(required_unless_present_any = ["null", "serve_null"], value_name = "[LABEL=]DIR[,DIR[,DIR]]")]
     places: Vec<Place>,
     /// Number of turns; the report has the median
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
@@ -38,7 +46,7 @@ struct Args {
     /// Size of the large file, in MiB
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u64).range(8..=1 << 20))]
     mib: u64,
-    /// Only the suites whose names contain one of these words, such as `blocks,log`; a wrong word lists all suites
+    /// Only the suites whose names contain one of these words, such as `blocks,sharing`; a wrong word lists all suites
     #[arg(long, value_delimiter = ',')]
     jobs: Vec<String>,
     /// Only the jobs on names, small files and trees
@@ -65,6 +73,12 @@ struct Args {
     /// The file system that the ratios compare with [default: the first]
     #[arg(long, value_name = "LABEL")]
     base: Option<String>,
+    /// End with the status 3 if this file system gives a wrong result; those of the others are only listed
+    #[arg(long, value_name = "LABEL")]
+    coherent: Vec<String>,
+    /// Also count hand-overs and disk reads of this file system, whose cluster 'pulsar dev up' has started in DIR
+    #[arg(long, value_name = "LABEL=DIR", conflicts_with = "user")]
+    meters: Vec<Meters>,
     /// Write all figures to this file, as JSON
     #[arg(long)]
     json: Option<PathBuf>,
@@ -77,8 +91,9 @@ struct Args {
 #[derive(Clone, Debug)]
 struct Place {
     label: String,
-    dir: PathBuf,
-    other: Option<PathBuf>,
+    /// One directory, on up to three nodes.
+    dirs: Vec<PathBuf>,
+    meters: Option<Meters>,
 }
 
 impl FromStr for Place {
@@ -86,12 +101,16 @@ impl FromStr for Place {
 
     fn from_str(text: &str) -> Result<Place, String> {
         let (label, dirs) = text.split_once('=').map_or((None, text), |(label, dirs)| (Some(label), dirs));
-        let (dir, other) = dirs.split_once(',').map_or((dirs, None), |(dir, other)| (dir, Some(other)));
+        let dirs: Vec<&str> = dirs.split(',').collect();
+        if dirs.len() > 3 {
+            return Err("the jobs use at most three nodes".into());
+        }
         // Absolute paths lead through the root of a mount, which can cost an ordinary user a request.
         let absolute = |dir: &str| {
             std::fs::canonicalize(dir).ok().filter(|path| path.is_dir()).ok_or_else(|| format!("{dir:?} is not a directory"))
         };
-        Ok(Place { label: label.unwrap_or(dir).into(), dir: absolute(dir)?, other: other.map(absolute).transpose()? })
+        let label = label.unwrap_or(dirs[0]).into();
+        Ok(Place { label, dirs: dirs.into_iter().map(absolute).collect::<Result<_, _>>()?, meters: None })
     }
 }
 
@@ -104,8 +123,8 @@ struct Effort {
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    match args.serve_null.as_deref().map_or_else(|| run(&args), null::serve) {
-        Ok(()) => ExitCode::SUCCESS,
+    match args.serve_null.as_deref().map_or_else(|| run(&args), |dir| null::serve(dir).map(|()| ExitCode::SUCCESS)) {
+        Ok(code) => code,
         Err(e) => {
             eprintln!("bench: {e}");
             ExitCode::FAILURE
@@ -113,7 +132,11 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(args: &Args) -> Result<(), String> {
+fn position(places: &[Place], label: &str) -> Result<usize, String> {
+    places.iter().position(|place| place.label == label).ok_or_else(|| format!("no file system has the label {label:?}"))
+}
+
+fn run(args: &Args) -> Result<ExitCode, String> {
     if args.plot.is_some() && args.places.len() + usize::from(args.null) < 2 {
         return Err("--plot compares file systems; name at least two directories".into());
     }
@@ -122,7 +145,7 @@ fn run(args: &Args) -> Result<(), String> {
     }
     let effort = Effort { time: Duration::from_secs_f64(args.seconds), bytes: args.mib << 20 };
     let is_named = |suite: &Suite| args.jobs.is_empty() || args.jobs.iter().any(|word| suite.name.contains(word.as_str()));
-    let all = || jobs::SUITES.iter().chain(nodes::SUITES).chain(programs::SUITES);
+    let all = || jobs::SUITES.iter().chain(nodes::SUITES).chain(programs::SUITES).chain(sharing::SUITES);
     let mut suites: Vec<&Suite> = all().filter(|suite| is_named(suite) && (suite.is_everyday || !args.everyday)).collect();
     if suites.is_empty() {
         return Err(format!("--jobs selects nothing out of: {}", all().map(|suite| suite.name).collect::<Vec<_>>().join(", ")));
@@ -133,14 +156,16 @@ fn run(args: &Args) -> Result<(), String> {
     let _delay = args.switch.as_deref().zip(args.delay).map(|(switch, ms)| delay::Switch::start(switch, ms)).transpose()?;
     let null = args.null.then(null::Server::start).transpose()?;
     let mut places = args.places.clone();
-    places.extend(null.as_ref().map(|null| Place { label: "null".into(), dir: null.dir().into(), other: None }));
+    places.extend(null.as_ref().map(|null| Place { label: "null".into(), dirs: vec![null.dir().into()], meters: None }));
     if let Some(base) = &args.base {
-        let at = places
-            .iter()
-            .position(|place| place.label == *base)
-            .ok_or_else(|| format!("no file system has the label {base:?}"))?;
+        let at = position(&places, base)?;
         places[..=at].rotate_right(1);
     }
+    for meters in &args.meters {
+        let at = position(&places, &meters.label)?;
+        places[at].meters = Some(meters.clone());
+    }
+    args.coherent.iter().try_for_each(|label| position(&places, label).map(drop))?;
 
     let tree = SourceTree::new().map_err(|e| format!("cannot make a source tree for the tests: {e}"))?;
     let mut figures = report::Figures::default();
@@ -152,26 +177,31 @@ fn run(args: &Args) -> Result<(), String> {
                 None => jobs(work),
             };
             figures.add(&place.label, measured.map_err(|e| format!("{} on {}: {e}", suite.name, place.label))?);
+            figures.add_wrong(&place.label, suite.name, std::mem::take(&mut work.wrong.lock()));
             Ok(())
         };
         let mut waiting = Vec::new();
         for suite in &suites {
             for place in &places {
-                let work = Work::new(place, effort, &tree)?;
+                // The dirty data of the last job must not slow this one.
+                nix::unistd::sync();
+                let work = Work::new(place, turn, effort, &tree)?;
                 args.user.map_or(Ok(()), |user| user.take(&work.dir))?;
                 measure(suite.run, suite, place, &work)?;
                 if let Some(later) = suite.later {
-                    // This job's dirty data must not slow the next job.
-                    nix::unistd::sync();
                     waiting.push((later, suite, place, work));
                 }
             }
         }
         if !waiting.is_empty() {
+            nix::unistd::sync();
             eprintln!("turn {turn} of {}: a pause of {} s", args.runs, args.pause);
             std::thread::sleep(Duration::from_secs(args.pause));
         }
         waiting.iter().try_for_each(|(later, suite, place, work)| measure(*later, suite, place, work))?;
+    }
+    if figures.is_empty() {
+        eprintln!("these jobs have measured nothing; those on several nodes need DIR,DIR or DIR,DIR,DIR");
     }
     let labels: Vec<&str> = places.iter().map(|place| place.label.as_str()).collect();
     println!("{}", figures.table(&labels));
@@ -181,5 +211,5 @@ fn run(args: &Args) -> Result<(), String> {
     if let Some(path) = &args.plot {
         std::fs::write(path, figures.plot(&labels)).map_err(|e| format!("cannot write {}: {e}", path.display()))?;
     }
-    Ok(())
+    Ok(if args.coherent.iter().any(|label| figures.is_wrong(label)) { ExitCode::from(WRONG) } else { ExitCode::SUCCESS })
 }

@@ -1,6 +1,7 @@
 //! The jobs that need two nodes.
 
-use crate::jobs::{Figure, Suite, Unit, Work, random, seconds_since};
+use crate::calls::Calls;
+use crate::jobs::{Figure, Suite, Unit, Work, each, in_threads, random, seconds_since};
 use crate::programs;
 use harness::cluster::clock;
 use harness::trees::outwait_lifetimes;
@@ -28,7 +29,7 @@ fn first_change(work: &Work) -> io::Result<Vec<Figure>> {
     outwait_lifetimes();
     let mut waits = Vec::new();
     for trial in 0..TRIALS {
-        list(&other.join(trial.to_string()))?;
+        list(&other.join(trial.to_string()), &mut Calls::since(clock()))?;
         (0..FILES).try_for_each(|i| fs::metadata(other.join(format!("{trial}/f{i}"))).map(drop))?;
         let [old, new] = ["f0", "new"].map(|name| work.dir.join(format!("{trial}/{name}")));
         let begun = clock();
@@ -41,7 +42,7 @@ fn first_change(work: &Work) -> io::Result<Vec<Figure>> {
     }
     waits.sort_by(f64::total_cmp);
     let job = "first change in a directory that another node has just read";
-    Ok(vec![Figure { job, value: waits[TRIALS / 2], unit: Unit::Milliseconds }])
+    Ok(vec![Figure::new(job, waits[TRIALS / 2], Unit::Milliseconds)])
 }
 
 /// Works on files that another node has just created.
@@ -59,25 +60,19 @@ fn other_node(work: &Work) -> io::Result<Vec<Figure>> {
         }
         Ok(other.join(name))
     };
-    let unit = Unit::PerSecond;
     let made = make("stat")?;
-    let begun = clock();
-    for i in 0..DIRS * FILES {
-        fs::metadata(made.join(format!("d{}/f{}", i / FILES, i % FILES)))?;
-    }
-    let stat = (DIRS * FILES) as f64 / seconds_since(begun);
+    let stats = each(0..DIRS * FILES, |i| fs::metadata(made.join(format!("d{}/f{}", i / FILES, i % FILES))).map(drop))?;
     let made = make("list")?;
-    let begun = clock();
-    let listed = list(&made)?;
-    let list = listed as f64 / seconds_since(begun);
+    let mut listed = Calls::since(clock());
+    list(&made, &mut listed)?;
     let made = make("remove")?;
     let begun = clock();
     fs::remove_dir_all(made)?;
     let remove = (DIRS * (FILES + 1)) as f64 / seconds_since(begun);
     Ok(vec![
-        Figure { job: "another node's files: stat", value: stat, unit },
-        Figure { job: "another node's files: list with sizes", value: list, unit },
-        Figure { job: "another node's files: remove", value: remove, unit },
+        Figure::rate("another node's files: stat", &stats),
+        Figure::rate("another node's files: list with sizes", &listed),
+        Figure::new("another node's files: remove", remove, Unit::PerSecond),
     ])
 }
 
@@ -100,32 +95,26 @@ fn older_files(work: &Work) -> io::Result<Vec<Figure>> {
     nix::unistd::syncfs(File::open(&work.dir)?)?;
     outwait_lifetimes();
     let rate = |command| Ok::<_, io::Error>((DIRS * FILES) as f64 / programs::run(other, "sh", &["-c", command])?);
-    JOBS.into_iter().map(|(job, command)| Ok(Figure { job, value: rate(command)?, unit: Unit::PerSecond })).collect()
+    JOBS.into_iter().map(|(job, command)| Ok(Figure::new(job, rate(command)?, Unit::PerSecond))).collect()
 }
 
-/// Lists a tree with all sizes, as `ls -lR` does. Returns the number of entries.
-fn list(dir: &Path) -> io::Result<u64> {
-    let mut count = 0;
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        count += 1;
-        if entry.metadata()?.is_dir() {
-            count += list(&entry.path())?;
+/// Lists a tree with all sizes, as `ls -lR` does. Each entry is a step.
+fn list(dir: &Path, calls: &mut Calls) -> io::Result<()> {
+    let mut entries = calls.also(|| fs::read_dir(dir))?;
+    while let Some(entry) = calls.also(|| entries.next()).transpose()? {
+        if calls.step(|| entry.metadata())?.is_dir() {
+            list(&entry.path(), calls)?;
         }
     }
-    Ok(count)
+    Ok(())
 }
 
-/// Works on two nodes at once. Each figure is the sum of their rates.
+/// Works on two nodes at once. Each figure counts the calls of both.
 fn two_nodes(work: &Work) -> io::Result<Vec<Figure>> {
     let Some(other) = &work.other else { return Ok(Vec::new()) };
     let dirs = [&work.dir, other];
     let both = |job, step: &(dyn Fn(usize, u64) -> io::Result<()> + Sync)| {
-        let rates = std::thread::scope(|scope| {
-            let threads = [0, 1].map(|node| scope.spawn(move || work.rate(u64::MAX, |i| step(node, i))));
-            threads.map(|thread| thread.join().unwrap_or_else(|_| Err(io::Error::other("a thread panicked"))))
-        });
-        rates.into_iter().sum::<io::Result<f64>>().map(|value| Figure { job, value, unit: Unit::PerSecond })
+        in_threads(job, dirs.len(), |node| work.repeat(u64::MAX, |i| step(node, i)))
     };
     let mut logs = Vec::new();
     for (node, dir) in dirs.iter().enumerate() {
@@ -136,11 +125,10 @@ fn two_nodes(work: &Work) -> io::Result<Vec<Figure>> {
     Ok(vec![
         both("two nodes: create in a directory each", &|node, i| create(node, format!("{node}/{i}")))?,
         both("two nodes: create in one directory", &|node, i| create(node, format!("{node}-{i}")))?,
-        Figure {
-            job: "two nodes: create in one directory, in strict turns",
-            value: work.rate(u64::MAX, |i| create(i as usize % 2, format!("turn-{i}")))?,
-            unit: Unit::PerSecond,
-        },
+        Figure::rate(
+            "two nodes: create in one directory, in strict turns",
+            &work.repeat(u64::MAX, |i| create(i as usize % 2, format!("turn-{i}")))?,
+        ),
         both("two nodes: append to one file", &|node, _| (&logs[node]).write_all(&[b'x'; 100]))?,
     ])
 }

@@ -39,7 +39,7 @@ fn source_tree(work: &Work) -> io::Result<Vec<Figure>> {
     let unit = Unit::Seconds;
     let mut figures = Vec::new();
     let mut timed = |job, program: &str, args: &[&str]| -> io::Result<()> {
-        figures.push(Figure { job, value: run(&work.dir, program, args)?, unit });
+        figures.push(Figure::new(job, run(&work.dir, program, args)?, unit));
         Ok(())
     };
     timed("tar x", "tar", &["xf", archive])?;
@@ -67,7 +67,7 @@ fn status_after_pause(work: &Work) -> io::Result<Vec<Figure>> {
     if !is_installed("git") {
         return Ok(Vec::new());
     }
-    Ok(vec![Figure { job: "git status after the pause", value: run(&work.dir, "git", STATUS)?, unit: Unit::Seconds }])
+    Ok(vec![Figure::new("git status after the pause", run(&work.dir, "git", STATUS)?, Unit::Seconds)])
 }
 
 fn sqlite(work: &Work) -> io::Result<Vec<Figure>> {
@@ -78,7 +78,7 @@ fn sqlite(work: &Work) -> io::Result<Vec<Figure>> {
     run(&work.dir, "sqlite3", &["base", "create table t(id integer primary key, text text);"])?;
     let here = ("sqlite: commit", &work.dir);
     let places = [here].into_iter().chain(work.other.as_ref().map(|other| ("sqlite: commit on another node", other)));
-    places.map(|(job, dir)| Ok(Figure { job, value: commit_rows(&dir.join("base"))?, unit: Unit::PerSecond })).collect()
+    places.map(|(job, dir)| Ok(Figure::new(job, commit_rows(&dir.join("base"))?, Unit::PerSecond))).collect()
 }
 
 /// Returns the commits per second.
