@@ -7,6 +7,7 @@
 //!
 //! `bench ext4=/var/tmp/x pulsar=/mnt/n1/x,/mnt/n2/x` compares a mount with the local disk.
 
+mod awake;
 mod calls;
 mod delay;
 mod jobs;
@@ -35,7 +36,7 @@ const WRONG: u8 = 3;
 #[derive(Debug, Parser)]
 struct Args {
     /// Directories on the file systems; the second and third DIR are the same one on other nodes
-    #[arg(required_unless_present_any = ["null", "serve_null"], value_name = "[LABEL=]DIR[,DIR[,DIR]]")]
+    #[arg(required_unless_present_any = ["null", "serve_null", "spin"], value_name = "[LABEL=]DIR[,DIR[,DIR]]")]
     places: Vec<Place>,
     /// Number of turns; the report has the median
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
@@ -64,6 +65,12 @@ struct Args {
     /// Be that server, in this directory
     #[arg(long, hide = true)]
     serve_null: Option<PathBuf>,
+    /// Let idle cores sleep; otherwise root keeps them awake, because the time to wake one differs between machines
+    #[arg(long)]
+    let_cores_sleep: bool,
+    /// Be the process that keeps them awake
+    #[arg(long, hide = true)]
+    spin: bool,
     /// Add this many milliseconds to each round trip between the nodes; needs root and `--switch`
     #[arg(long, value_name = "MS", requires = "switch")]
     delay: Option<f64>,
@@ -123,6 +130,10 @@ struct Effort {
 
 fn main() -> ExitCode {
     let args = Args::parse();
+    if args.spin {
+        awake::spin();
+        return ExitCode::SUCCESS;
+    }
     match args.serve_null.as_deref().map_or_else(|| run(&args), |dir| null::serve(dir).map(|()| ExitCode::SUCCESS)) {
         Ok(code) => code,
         Err(e) => {
@@ -169,6 +180,12 @@ fn run(args: &Args) -> Result<ExitCode, String> {
 
     let tree = SourceTree::new().map_err(|e| format!("cannot make a source tree for the tests: {e}"))?;
     let mut figures = report::Figures::default();
+    let mut keeps_awake = !args.let_cores_sleep;
+    let mut keep_awake = || {
+        let started = keeps_awake.then(awake::Spinners::start)?;
+        keeps_awake = started.is_ok();
+        started.inspect_err(|e| eprintln!("idle cores will sleep, which favours servers that poll: {e}")).ok()
+    };
     for turn in 1..=args.runs {
         let mut measure = |jobs: Jobs, suite: &Suite, place: &Place, work: &Work| -> Result<(), String> {
             eprintln!("turn {turn} of {}: {} on {}", args.runs, suite.name, place.label);
@@ -180,7 +197,7 @@ fn run(args: &Args) -> Result<ExitCode, String> {
             figures.add_wrong(&place.label, suite.name, std::mem::take(&mut work.wrong.lock()));
             Ok(())
         };
-        let mut waiting = Vec::new();
+        let (mut waiting, mut _awake) = (Vec::new(), keep_awake());
         for suite in &suites {
             for place in &places {
                 // The dirty data of the last job must not slow this one.
@@ -196,10 +213,13 @@ fn run(args: &Args) -> Result<ExitCode, String> {
         if !waiting.is_empty() {
             nix::unistd::sync();
             eprintln!("turn {turn} of {}: a pause of {} s", args.runs, args.pause);
+            _awake = None;
             std::thread::sleep(Duration::from_secs(args.pause));
+            _awake = keep_awake();
         }
         waiting.iter().try_for_each(|(later, suite, place, work)| measure(*later, suite, place, work))?;
     }
+    figures.were_cores_awake = keeps_awake;
     if figures.is_empty() {
         eprintln!("these jobs have measured nothing; those on several nodes need DIR,DIR or DIR,DIR,DIR");
     }

@@ -11,6 +11,7 @@ pub(crate) struct Figures {
     jobs: Vec<Job>,
     /// How often each wrong result has occurred, by the file system's label, the suite and the text.
     wrong: BTreeMap<(String, &'static str, String), u64>,
+    pub(crate) were_cores_awake: bool,
 }
 
 struct Job {
@@ -140,7 +141,10 @@ impl Figures {
         let wrong = self.wrong.iter();
         let wrong =
             wrong.map(|((label, suite, what), times)| json!({ "label": label, "suite": suite, "what": what, "times": times }));
-        format!("{:#}\n", json!({ "schema_version": 1, "figures": rows, "wrong": Vec::from_iter(wrong) }))
+        format!(
+            "{:#}\n",
+            json!({ "schema_version": 1, "cores_awake": self.were_cores_awake, "figures": rows, "wrong": Vec::from_iter(wrong) })
+        )
     }
 
     /// Draws the ratios to the first file system as bars, on a logarithmic scale. A bar to the right is faster. Two columns
