@@ -29,9 +29,6 @@ use std::str::FromStr;
 use std::time::Duration;
 use user::User;
 
-/// The exit status of all programs that find a difference between mounts.
-const WRONG: u8 = 3;
-
 /// Measures file systems side by side.
 #[derive(Debug, Parser)]
 struct Args {
@@ -231,5 +228,5 @@ fn run(args: &Args) -> Result<ExitCode, String> {
     if let Some(path) = &args.plot {
         std::fs::write(path, figures.plot(&labels)).map_err(|e| format!("cannot write {}: {e}", path.display()))?;
     }
-    Ok(if args.coherent.iter().any(|label| figures.is_wrong(label)) { ExitCode::from(WRONG) } else { ExitCode::SUCCESS })
+    Ok(if args.coherent.iter().any(|label| figures.is_wrong(label)) { ExitCode::from(harness::FOUND) } else { ExitCode::SUCCESS })
 }
