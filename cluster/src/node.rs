@@ -8,6 +8,7 @@ use crate::transport::Transport;
 use crate::{BoxFuture, VecSet, watch};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The layers, in the order in which they recover at the start of an epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -164,6 +165,11 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// The current time on the clock of `lease_until`.
     fn now(&self) -> Instant;
+
+    /// Waits for a time that may be shorter than the millisecond of tokio's timers.
+    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(tokio::time::sleep(time))
+    }
 
     /// Whether the node lease is still valid.
     fn lease_valid(&self) -> bool {

@@ -1,14 +1,24 @@
 //! The only readers of the machine's clocks.
 
+use crate::BoxFuture;
 use crate::testing::SimClock;
 use crate::time::Instant;
+use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 use parking_lot::Mutex;
+use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::net::unix::pipe;
 
 /// A clock that never goes backwards and keeps running while the machine is suspended.
 pub trait Clock: Send + Sync + 'static {
     /// The current time.
     fn now(&self) -> Instant;
+
+    /// Waits for a time, as exactly as this clock can.
+    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(tokio::time::sleep(time))
+    }
 }
 
 /// Nanoseconds between comparisons of the two clocks.
@@ -56,7 +66,25 @@ fn read(clock: nix::time::ClockId) -> u64 {
     seconds * 1_000_000_000 + u64::try_from(time.tv_nsec()).unwrap_or(0)
 }
 
+/// Waits for a timer of the kernel. tokio's own timers round up to whole milliseconds.
+async fn sleep_exactly(time: Duration) -> std::io::Result<()> {
+    let timer = TimerFd::new(ClockId::CLOCK_BOOTTIME, TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC)?;
+    // A time of zero would stop the timer.
+    timer.set(Expiration::OneShot(time.max(Duration::from_nanos(1)).into()), TimerSetTimeFlags::empty())?;
+    // The timer becomes readable as a pipe does, and only a pipe joins the runtime without `unsafe`.
+    pipe::Receiver::from_owned_fd_unchecked(timer.as_fd().try_clone_to_owned()?)?.readable().await
+}
+
 impl Clock for BootClock {
+    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // The process may lack descriptors.
+            if sleep_exactly(time).await.is_err() {
+                tokio::time::sleep(time).await;
+            }
+        })
+    }
+
     fn now(&self) -> Instant {
         let boot = read(nix::time::ClockId::CLOCK_BOOTTIME);
         if boot.saturating_sub(self.compared.load(Ordering::Relaxed)) >= COMPARED
@@ -109,6 +137,16 @@ mod tests {
         assert_eq!(wall.step(110 * S, 1_107 * S + S / 100), 0);
         assert_eq!(wall.step(111 * S, 500 * S), 0);
         assert_eq!(wall.step(112 * S, 30_000_000 * S), 10 * S);
+    }
+
+    #[tokio::test]
+    async fn short_sleeps_end_after_their_time() {
+        let clock = BootClock::default();
+        for time in [Duration::ZERO, Duration::from_micros(200)] {
+            let began = clock.now();
+            sleep_exactly(time).await.unwrap();
+            assert!(clock.now().since(began) >= time);
+        }
     }
 
     #[test]

@@ -262,6 +262,10 @@ impl Cluster for ClusterNode {
         self.shared.clock.now()
     }
 
+    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
+        self.shared.clock.sleep(time)
+    }
+
     fn finished(&self) -> Layer {
         self.shared.membership.lock().finished()
     }
