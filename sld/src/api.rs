@@ -367,6 +367,18 @@ pub trait Disk: Any + Send + Sync {
     /// node. Never call this while holding tokens.
     fn acquire<'a>(&'a self, wants: &'a [Want]) -> BoxFuture<'a, Result<TokenSet, DiskError>>;
 
+    /// Like `acquire`, for a caller that holds other tokens. That can break their order, so the wait ends after a moment. A
+    /// caller that gets `None` must drop its tokens before it waits again. The moment doubles with each of these `failures`, so that
+    /// operations also end on a slow network.
+    fn acquire_more<'a>(&'a self, wants: &'a [Want], _failures: u32) -> BoxFuture<'a, Option<TokenSet>> {
+        Box::pin(async move { self.try_acquire(wants) })
+    }
+
+    /// Whether another node waits for a token that this one holds. It then waits for each change of the object too.
+    fn is_wanted(&self, _object: ObjectId) -> bool {
+        false
+    }
+
     /// Like `acquire`, but returns `None` if that would involve another node or a wait.
     fn try_acquire(&self, wants: &[Want]) -> Option<TokenSet>;
 

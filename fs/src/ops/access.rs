@@ -1,9 +1,9 @@
 //! Access times, kept as `relatime` does. No reader waits for other nodes because of them.
 //!
 //! A read makes a new access time due if the current one is not later than the last change, or is a day old. The read sets it at
-//! once if this node can get the exclusive token without asking other nodes. Otherwise the node remembers the read, and the crate `fuse`
-//! sets the time a moment later (`set_access_times`). A reader on another node may set it first, which this node detects under
-//! the shared token. So readers share a token, and each change of a file costs each reading node at most one exclusive token.
+//! once if this node can get the exclusive token without asking other nodes, and none waits for it. Otherwise the node remembers the
+//! read, and the crate `fuse` sets the time a moment later (`set_access_times`). A reader on another node may set it first, which this
+//! node detects under the shared token. So each change of a file costs each reading node at most one exclusive token.
 //!
 //! Invariants:
 //! - The new access time is that of the read. It is set only if the inode is still as the read found it. Otherwise it could
@@ -141,7 +141,11 @@ impl FileSystem {
         // A read does not wait for room for dirty data.
         let mut admit = pin!(self.disk().admit());
         let admitted = std::future::poll_fn(|cx| Poll::Ready(matches!(admit.as_mut().poll(cx), Poll::Ready(Ok(()))))).await;
-        if admitted && let Some(_tokens) = self.disk().try_acquire(&[(ino.object(), Mode::Exclusive)]) {
+        // A node that waits for the token would also have to wait for the flush of this time.
+        if admitted
+            && let Some(_tokens) = self.disk().try_acquire(&[(ino.object(), Mode::Exclusive)])
+            && !self.disk().is_wanted(ino.object())
+        {
             match self.set_access_time(access).await {
                 Ok(_) | Err(FsError::Stale) => {}
                 Err(error) => tracing::debug!(%ino, %error, "cannot update an access time"),

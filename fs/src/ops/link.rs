@@ -50,7 +50,7 @@ impl FileSystem {
             // An inode that has lost its last name cannot get another one.
             let is_gone = is_orphan && !self.is_nameless(ino);
             let Some(resolved) = work.resolve(new_parent, new_name, Mode::Shared).await? else {
-                locks.need(work.needs);
+                locks.retry(work);
                 continue;
             };
             if resolved.winner().is_some() {

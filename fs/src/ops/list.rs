@@ -166,7 +166,7 @@ impl FileSystem {
                     match work.judge(ino, name.hash, &name.candidates, Mode::Shared).await {
                         Ok(Some((valid, _))) => valid.into_iter().next(),
                         Ok(None) => {
-                            locks.need(work.needs);
+                            locks.retry(work);
                             continue 'again;
                         }
                         // List the name. Operations on it report the damage.
@@ -194,7 +194,15 @@ impl FileSystem {
                 return Ok(None);
             }
         }
-        let _tokens = self.tokens(&Vec::from_iter(entries().map(|entry| (entry.ino.object(), Mode::Shared)))).await?;
+        let wants = Vec::from_iter(entries().map(|entry| (entry.ino.object(), Mode::Shared)));
+        // A listing that must wait uses one token at a time, so that one slow inode does not hold up the writers of the others.
+        let all = self.disk().try_acquire(&wants);
+        if all.is_none() {
+            self.disk().ask_ahead(&wants);
+            for want in wants {
+                drop(self.tokens(&[want]).await?);
+            }
+        }
         self.disk().read_ahead(&Vec::from_iter(missing.iter().map(|entry| (entry.ino.object(), entry.ino.block()))));
         let mut children = Vec::with_capacity(listed.len());
         for (_, entry) in listed {
@@ -202,6 +210,7 @@ impl FileSystem {
                 children.push(Child::Gone);
                 continue;
             };
+            let _token = if all.is_none() { Some(self.tokens(&[(entry.ino.object(), Mode::Shared)]).await?) } else { None };
             children.push(match self.load(Source::disk(self.disk()), entry.ino).await {
                 Ok(inode) if inode.generation == entry.generation => Child::Known(inode.attributes()),
                 Err(FsError::Stale) if self.is_snapshot.get().is_some() => Child::Damaged,

@@ -4,11 +4,11 @@ use super::access::Access;
 use super::trees::Need;
 use super::{FileSystem, Locks};
 use crate::error::{FsError, Result};
-use crate::store::directory::check_name;
+use crate::store::directory::{Entry, check_name};
 use crate::store::format::{NAME_MAX, Time};
-use crate::store::inode::{Attributes, Body, FileKind, Ino, Inode};
+use crate::store::inode::{Attributes, Body, FileKind, Ino, Inode, Parent};
 use crate::store::transaction::Source;
-use crate::store::{btree, directory};
+use crate::store::{btree, directory, parents};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BoxFuture};
 use sld::Mode;
@@ -58,24 +58,44 @@ impl FileSystem {
     }
 
     async fn try_lookup(&self, parent: Ino, name: &[u8]) -> Result<Attributes> {
-        let mut locks = Locks::new([(parent.object(), Mode::Shared)]);
-        let mut is_counted = false;
+        let (mut locks, mut has_missed) = (Locks::new([(parent.object(), Mode::Shared)]), false);
         loop {
             let mut work = self.begin_read(&mut locks).await?;
             work.load_dir(parent).await?;
             // Rule 2: judge all candidates, flagged or not.
-            let Some(resolved) = work.resolve(parent, name, Mode::Shared).await? else {
-                work.missed(parent, name, Need::Attributes).await;
-                is_counted = true;
-                locks.need(work.needs);
-                continue;
-            };
-            let winner = resolved.winner().ok_or(FsError::NotFound)?.ino;
-            if work.tx.has_fetched() && !is_counted {
-                work.missed(parent, name, Need::Attributes).await;
+            if let Some(resolved) = work.resolve(parent, name, Mode::Shared).await? {
+                let winner = resolved.winner().ok_or(FsError::NotFound)?.ino;
+                if work.tx.has_fetched() && !has_missed {
+                    work.missed(parent, name, Need::Attributes).await;
+                }
+                return Ok(work.inode(winner)?.attributes());
             }
-            return Ok(work.inode(winner)?.attributes());
+            if !std::mem::replace(&mut has_missed, true) {
+                work.missed(parent, name, Need::Attributes).await;
+                let (hash, dir) = (self.hash.of(name), work.inodes.get(&parent).ok_or(FsError::Stale)?);
+                if let Some(entry) = directory::bucket(work.tx.source(), dir, hash).await?.0.trusted(name) {
+                    // The directory's writers need not wait for the inode's last holder.
+                    drop(work);
+                    match self.attributes_behind(entry, entry.record(parent, hash)).await {
+                        Ok(Some(attributes)) => return Ok(attributes),
+                        Err(error) if !error.is_damage() && error != FsError::Stale => return Err(error),
+                        // The next attempt judges the name under both tokens.
+                        Ok(None) | Err(_) => continue,
+                    }
+                }
+            }
+            locks.retry(work);
         }
+    }
+
+    /// The attributes of the inode that an entry has led to a moment ago. A file that has lost its last name since then counts,
+    /// as on a local file system: other nodes may replace it faster than its token comes. Returns `None` after other changes.
+    async fn attributes_behind(&self, entry: &Entry, record: Parent) -> Result<Option<Attributes>> {
+        let (_tokens, inode) = self.load_to_read(entry.ino).await?;
+        let is_same = inode.generation == entry.generation
+            && (inode.is_orphan() && !inode.is_directory()
+                || parents::contains(Source::disk(self.disk()), &inode, record).await?);
+        Ok(is_same.then(|| inode.attributes()))
     }
 
     /// Looks up a path below the root. It follows no symbolic link.
@@ -94,10 +114,11 @@ impl FileSystem {
         Box::pin(async move {
             let fs = self.for_look_up();
             let bucket = fs.again(|| fs.bucket_of(parent, name)).await?;
-            match bucket.of(name).collect::<Vec<_>>()[..] {
-                [] => return Ok(None),
-                [entry] if !entry.flagged => return Ok(Some((entry.ino, entry.generation))),
-                _ => {}
+            if bucket.of(name).next().is_none() {
+                return Ok(None);
+            }
+            if let Some(entry) = bucket.trusted(name) {
+                return Ok(Some((entry.ino, entry.generation)));
             }
             match self.lookup(parent, name).await {
                 Err(FsError::NotFound) => Ok(None),
@@ -125,7 +146,7 @@ impl FileSystem {
                 let mut work = self.begin_read(&mut locks).await?;
                 work.load_dir(parent).await?;
                 let Some(resolved) = work.resolve_damaged(parent, name, Mode::Shared).await? else {
-                    locks.need(work.needs);
+                    locks.retry(work);
                     continue;
                 };
                 let Some(entry) = resolved.damaged.first() else { return Ok(None) };
@@ -152,7 +173,7 @@ impl FileSystem {
             }
             match work.above(ino).await? {
                 Some(record) => return Ok(Ino(record.dir)),
-                None => locks.need(work.needs),
+                None => locks.retry(work),
             }
         }
     }

@@ -81,7 +81,7 @@ impl FileSystem {
             let mut work = self.begin(&mut locks).await?;
             work.load_dir(parent).await?;
             let Some(resolved) = work.resolve(parent, name, Mode::Shared).await? else {
-                locks.need(work.needs);
+                locks.retry(work);
                 continue;
             };
             if resolved.winner().is_some() {

@@ -1,8 +1,8 @@
 //! `FileSystem`: the file operations, one source file per family.
 //!
-//! Every operation has the same shape. It takes tokens and reads. If it finds that it needs more tokens, it drops all,
-//! takes the larger set, and reads again (`Locks`, `Work`). Then it builds one transaction and commits it. It takes its
-//! tokens all at once and in order, so operations never deadlock.
+//! Every operation has the same shape. It takes tokens and reads. If it finds that it needs more tokens, it waits for them, and
+//! reads again (`Locks`, `Work`). Then it builds one transaction and commits it. If that wait lasts too long, it drops all tokens
+//! and takes the larger set in order. So operations neither starve nor deadlock.
 //!
 //! Names follow sixteen rules, which `crash_tests` checks. Comments cite a rule's number where the code follows the rule:
 //!

@@ -379,7 +379,7 @@ impl FileSystem {
                         return Ok(Some(false));
                     }
                     None => {
-                        locks.need(work.needs);
+                        locks.retry(work);
                         continue;
                     }
                 }

@@ -57,7 +57,7 @@ impl FileSystem {
             work.load_dir(parent).await?;
             let Some(resolved) = work.resolve_damaged(parent, name, Mode::Exclusive).await? else {
                 work.missed(parent, name, Need::Removal).await;
-                locks.need(work.needs);
+                locks.retry(work);
                 continue;
             };
             let winner = resolved.winner().map(|entry| entry.ino);
@@ -78,7 +78,7 @@ impl FileSystem {
                 (false, true) => return Err(FsError::NotDirectory),
                 (true, true) => match work.is_empty(winner.ok_or(FsError::NotFound)?).await? {
                     None => {
-                        locks.need(work.needs);
+                        locks.retry(work);
                         continue;
                     }
                     Some(false) => return Err(FsError::NotEmpty),

@@ -115,7 +115,7 @@ impl FileSystem {
             let old = work.resolve(parent, name, Mode::Exclusive).await?;
             let new = work.resolve_damaged(new_parent, new_name, Mode::Exclusive).await?;
             let (Some(old), Some(new)) = (old, new) else {
-                locks.need(work.needs);
+                locks.retry(work);
                 continue;
             };
             let moved = old.winner().ok_or(FsError::NotFound)?.clone();
@@ -139,7 +139,8 @@ impl FileSystem {
             if moves_directory && new.damage.is_some() {
                 return Err(FsError::NotDirectory);
             }
-            if moves_directory && parent != new_parent && !self.may_move(&mut work, &mut locks, moved.ino, new_parent).await? {
+            if moves_directory && parent != new_parent && !self.may_move(&mut work, moved.ino, new_parent).await? {
+                locks.retry(work);
                 continue;
             }
             let mut displaces_directory = false;
@@ -150,7 +151,8 @@ impl FileSystem {
                 }
                 match (moves_directory, displaces_directory) {
                     (_, true) if exchange => {
-                        if parent != new_parent && !self.may_move(&mut work, &mut locks, target.ino, parent).await? {
+                        if parent != new_parent && !self.may_move(&mut work, target.ino, parent).await? {
+                            locks.retry(work);
                             continue;
                         }
                     }
@@ -159,7 +161,7 @@ impl FileSystem {
                     (false, true) => return Err(FsError::IsDirectory),
                     (true, true) => match work.is_empty(target.ino).await? {
                         None => {
-                            locks.need(work.needs);
+                            locks.retry(work);
                             continue;
                         }
                         Some(false) => return Err(FsError::NotEmpty),
@@ -209,24 +211,20 @@ impl FileSystem {
     }
 
     /// Whether a directory can move into another one. A directory cannot move below itself. Returns false if tokens are
-    /// missing, and notes them in `locks`.
+    /// missing.
     ///
     /// The operation then holds the right to move directories, so the directories above `into` stay where they are.
-    async fn may_move(&self, work: &mut Work<'_>, locks: &mut Locks, moved: Ino, into: Ino) -> Result<bool> {
+    async fn may_move(&self, work: &mut Work<'_>, moved: Ino, into: Ino) -> Result<bool> {
         let mut complete = work.want(MOVING, Mode::Exclusive);
         let mut at = into;
         for _ in 0..DEPTH_MAX {
             if at == moved && !complete {
-                locks.need(std::mem::take(&mut work.needs));
                 return Ok(false);
             }
             if at == moved {
                 return Err(FsError::Invalid("a directory cannot be moved below itself"));
             }
             if at == self.root() {
-                if !complete {
-                    locks.need(std::mem::take(&mut work.needs));
-                }
                 return Ok(complete);
             }
             let up = if work.want(at.object(), Mode::Shared) {
@@ -242,10 +240,7 @@ impl FileSystem {
             match up {
                 Some(parent) => at = Ino(parent.dir),
                 None if complete => return Err(FsError::NotFound),
-                None => {
-                    locks.need(std::mem::take(&mut work.needs));
-                    return Ok(false);
-                }
+                None => return Ok(false),
             }
         }
         Err(FsError::corrupt(into.block(), "the directories above it form a cycle"))

@@ -70,7 +70,7 @@ impl FileSystem {
                 resolved => resolved?,
             };
             let Some(resolved) = resolved else {
-                locks.need(work.needs);
+                locks.retry(work);
                 continue;
             };
             if resolved.winner().is_some() {
@@ -114,7 +114,7 @@ impl FileSystem {
             }
             match work.is_empty(dir).await? {
                 Some(empty) => return Ok(!empty),
-                None => locks.need(work.needs),
+                None => locks.retry(work),
             }
         }
     }

@@ -112,7 +112,7 @@ impl FileSystem {
             work.load_dir(dir).await?;
             match work.resolve_damaged(dir, name, Mode::Exclusive).await? {
                 Some(resolved) => break (work, resolved),
-                None => locks.need(work.needs),
+                None => locks.retry(work),
             }
         };
         match resolved.winner().map(|winner| (winner.ino, winner.generation)) {

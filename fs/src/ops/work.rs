@@ -10,18 +10,25 @@ use crate::store::transaction::{Duty, Transaction};
 use crate::store::{directory, parents};
 use cluster::VecMap;
 use sld::{After, Mode, ObjectId, TokenSet, Want, WriteClass, WriteId};
+use smallvec::SmallVec;
 
 /// Number of attempts after which an operation lets others run before it tries again.
 const ATTEMPTS_BEFORE_YIELD: u32 = 4;
-/// Number of attempts after which an operation forgets the extra tokens, and restarts with those that it needs in any case.
-const ATTEMPTS_BEFORE_RESET: u32 = 16;
 /// Number of attempts after which an operation gives up.
 const ATTEMPTS_MAX: u32 = 10_000;
 
-/// The tokens that an operation asks for: those known from the start, and those that an attempt found to be missing.
+/// The tokens that an operation asks for.
+///
+/// The *base* is known from the start, and is mostly a directory. An attempt finds the others there. The operation keeps its base
+/// while it waits for them, because other nodes could otherwise change the names before each attempt.
 pub(crate) struct Locks {
     base: Vec<Want>,
+    /// The further tokens that the last attempt has wanted.
     extra: VecMap<ObjectId, Mode>,
+    /// The base, between two attempts.
+    kept: Option<TokenSet>,
+    /// How often a wait with the base has ended without the further tokens.
+    failures: u32,
     attempts: u32,
 }
 
@@ -35,24 +42,52 @@ fn add_wants(modes: &mut VecMap<ObjectId, Mode>, wants: impl IntoIterator<Item =
 
 impl Locks {
     pub(crate) fn new(base: impl Into<Vec<Want>>) -> Self {
-        Locks { base: base.into(), extra: VecMap::new(), attempts: 0 }
+        Locks { base: base.into(), extra: VecMap::new(), kept: None, failures: 0, attempts: 0 }
     }
 
-    pub(crate) fn need(&mut self, wants: impl IntoIterator<Item = Want>) {
-        if self.attempts.is_multiple_of(ATTEMPTS_BEFORE_RESET) {
-            self.extra.clear();
+    /// Ends an attempt that has lacked tokens. The next one must follow at once.
+    pub(crate) fn retry(&mut self, work: Work<'_>) {
+        self.extra = VecMap::new();
+        add_wants(&mut self.extra, work.wanted.into_iter().filter(|want| !self.base.iter().any(|base| covers(*base, *want))));
+        self.kept = work.held.base;
+    }
+
+    /// Takes the tokens for the next attempt.
+    async fn take(&mut self, fs: &FileSystem) -> Result<Held> {
+        let extra = Vec::from_iter(self.extra.iter().map(|(object, mode)| (*object, *mode)));
+        let mut modes = VecMap::new();
+        add_wants(&mut modes, self.base.iter().chain(&extra).copied());
+        // An operation that needs a stronger mode of its base would wait for itself.
+        let is_apart = !self.base.iter().any(|(object, _)| self.extra.contains_key(object));
+        let kept = self.kept.take().filter(|_| is_apart);
+        if is_apart {
+            let base = Some(match kept {
+                Some(base) => base,
+                None => fs.tokens(&self.base).await?,
+            });
+            if extra.is_empty() {
+                return Ok(Held { base, others: Vec::new(), modes });
+            }
+            if let Some(more) = fs.disk.acquire_more(&extra, self.failures).await {
+                return Ok(Held { base, others: vec![more], modes });
+            }
+            self.failures += 1;
         }
-        add_wants(&mut self.extra, wants);
+        // In their order, the tokens cause no deadlock.
+        let all = fs.tokens(&[&self.base[..], &extra[..]].concat()).await?;
+        Ok(Held { base: None, others: vec![all], modes })
     }
+}
 
-    fn wants(&self) -> Vec<Want> {
-        self.base.iter().copied().chain(self.extra.iter().map(|(o, m)| (*o, *m))).collect()
-    }
+fn covers(held: Want, want: Want) -> bool {
+    held.0 == want.0 && held.1 >= want.1
 }
 
 /// Tokens that an operation holds.
 pub(crate) struct Held {
-    tokens: Vec<TokenSet>,
+    /// `None` if the base came in one set with others.
+    base: Option<TokenSet>,
+    others: Vec<TokenSet>,
     modes: VecMap<ObjectId, Mode>,
 }
 
@@ -119,8 +154,8 @@ pub(crate) struct Work<'a> {
     pub(crate) held: Held,
     pub(crate) tx: Transaction<'a>,
     pub(crate) inodes: VecMap<Ino, Inode>,
-    /// Missing tokens, for the next attempt.
-    pub(crate) needs: Vec<Want>,
+    /// The tokens of all calls of `want`, for the next attempt.
+    wanted: SmallVec<[Want; 2]>,
     /// Whether the transaction changes an entry of a directory.
     changes_names: bool,
 }
@@ -128,8 +163,11 @@ pub(crate) struct Work<'a> {
 impl FileSystem {
     /// Waits until there is room for a change, and takes the tokens for the next attempt.
     pub(crate) async fn begin(&self, locks: &mut Locks) -> Result<Work<'_>> {
-        self.disk.admit().await?;
-        self.make_room_for_names().await?;
+        // An operation that has kept tokens got its room before, and must not wait for the disks now.
+        if locks.kept.is_none() {
+            self.disk.admit().await?;
+            self.make_room_for_names().await?;
+        }
         self.begin_read(locks).await
     }
 
@@ -149,27 +187,23 @@ impl FileSystem {
         if locks.attempts > ATTEMPTS_BEFORE_YIELD {
             tokio::task::yield_now().await;
         }
-        let wants = locks.wants();
-        let tokens = self.tokens(&wants).await?;
-        let mut modes = VecMap::new();
-        add_wants(&mut modes, wants);
-        let held = Held { tokens: vec![tokens], modes };
-        Ok(Work { fs: self, held, tx: self.transaction(), inodes: VecMap::new(), needs: Vec::new(), changes_names: false })
+        let held = locks.take(self).await?;
+        Ok(Work { fs: self, held, tx: self.transaction(), inodes: VecMap::new(), wanted: SmallVec::new(), changes_names: false })
     }
 }
 
 impl<'a> Work<'a> {
-    /// Takes another token if that needs no waiting, and so cannot deadlock. Otherwise adds it to `needs` and returns false.
+    /// Takes another token if that needs no waiting, and so cannot deadlock. Otherwise returns false.
     pub(crate) fn want(&mut self, object: ObjectId, mode: Mode) -> bool {
+        self.wanted.push((object, mode));
         if self.held.covers((object, mode)) {
             return true;
         }
         if let Some(tokens) = self.fs.disk.try_acquire(&[(object, mode)]) {
-            self.held.tokens.push(tokens);
+            self.held.others.push(tokens);
             self.held.modes.insert(object, mode);
             return true;
         }
-        self.needs.push((object, mode));
         false
     }
 

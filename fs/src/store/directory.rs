@@ -140,6 +140,12 @@ pub struct Bucket {
 }
 
 impl Bucket {
+    /// The entry of a name that has only one, without a flag. It needs no judgement (rule 2).
+    pub(crate) fn trusted(&self, name: &[u8]) -> Option<&Entry> {
+        let mut candidates = self.entries.iter().filter(|entry| entry.name == name);
+        candidates.next().filter(|entry| !entry.flagged && candidates.next().is_none())
+    }
+
     /// Decodes a bucket. Returns `None` if it is damaged.
     pub fn decode(bytes: &Bytes) -> Option<Bucket> {
         let mut entries = Vec::new();

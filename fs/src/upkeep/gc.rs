@@ -266,7 +266,7 @@ impl FileSystem {
                 Err(error) => return Err(error),
             }
             let Some(resolved) = work.resolve(dir, name, Mode::Exclusive).await? else {
-                locks.need(work.needs);
+                locks.retry(work);
                 continue;
             };
             let mut bucket = resolved.bucket.clone();

@@ -8,7 +8,7 @@ use super::fetch::Fetched;
 use super::handover::Handovers;
 use super::losses::Losses;
 use super::meters;
-use super::node::{LEASE_POLL, Node};
+use super::node::{LEASE_POLL, Node, TokenState};
 use super::recall::Recaller;
 use super::search::Wanted;
 use crate::absence::{Courtesy, Planted};
@@ -43,6 +43,9 @@ const AGE_TICK: Duration = Duration::from_millis(250);
 const AGE_HASTENED: Duration = Duration::from_millis(700);
 /// Maximum number of bytes older than `age_start` that each check asks to write.
 const AGE_BYTES: usize = 4 << 20;
+
+/// How often the patience of `acquire_more` doubles at most.
+const DOUBLINGS_MAX: u32 = 6;
 
 /// Up to this size, round trips decide the time of a flush.
 pub(super) const SMALL_BYTES: usize = 1 << 20;
@@ -592,6 +595,24 @@ impl PulsarDisk {
         Some(TokenSet::new(Held { node: self.shared.node.clone(), generation, held: Wants::from_slice(wants) }))
     }
 
+    /// Waits for sorted tokens of one generation. Returns `None` if this handle may not use them by then.
+    async fn wait_tokens(&self, wants: &[Want], generation: u64) -> Option<TokenSet> {
+        let node = &self.shared.node;
+        if wants.len() > 1 {
+            node.step(|t, now, step| t.with(now, step, |h, out| h.ask_together(wants, out)));
+        }
+        let mut tokens = Held { node: node.clone(), generation, held: Wants::new() };
+        for &(object, mode) in wants {
+            node.wait_token(object, mode, generation).await?;
+            tokens.held.push((object, mode));
+        }
+        // The death of the last holder may have ended the wait.
+        (node.serving() && !self.gives_way(wants)).then(|| {
+            node.look(|t| self.begin_use(t, wants));
+            TokenSet::new(tokens)
+        })
+    }
+
     /// Notes the uses of an operation that has got its tokens. Returns the generation of the tokens.
     fn begin_use(&self, tokens: &mut Tokens, wants: &[Want]) -> u64 {
         let has_free_reads = self.shared.node.options.planted == Some(Planted::FreeReads);
@@ -622,32 +643,33 @@ impl Disk for PulsarDisk {
                 return Ok(tokens);
             }
             let node = &self.shared.node;
-            'again: loop {
+            loop {
                 let generation = node.wait_returned().await?;
                 if self.gives_way(&wants) {
                     tokio::time::sleep(AGE_TICK).await;
                     continue;
                 }
-                let shared: Vec<Want> = wants.iter().copied().filter(|want| want.1 == Mode::Shared).collect();
-                if shared.len() > 1 {
-                    // The requests are sent together, although this operation takes the tokens one after the other.
-                    self.ask_ahead(&shared);
-                }
-                let mut tokens = Held { node: self.shared.node.clone(), generation, held: Wants::new() };
-                for (object, mode) in &wants {
-                    if node.wait_token(*object, *mode, generation).await.is_none() {
-                        drop(tokens);
-                        continue 'again;
-                    }
-                    tokens.held.push((*object, *mode));
-                }
-                // The death of the last holder may have ended the wait.
-                if node.serving() && !self.gives_way(&wants) {
-                    node.look(|t| self.begin_use(t, &wants));
-                    return Ok(TokenSet::new(tokens));
+                if let Some(tokens) = self.wait_tokens(&wants, generation).await {
+                    return Ok(tokens);
                 }
             }
         })
+    }
+
+    fn acquire_more<'a>(&'a self, wants: &'a [Want], failures: u32) -> BoxFuture<'a, Option<TokenSet>> {
+        Box::pin(async move {
+            let wants = sorted(wants);
+            // If the caller's tokens are lost, the node's return waits for the caller.
+            let is_current = |s: &TokenState| s.absence.is_none() && s.tokens.serving() && !s.tokens.holder.zombies();
+            let generation = self.shared.node.look_state(|s| is_current(s).then(|| s.tokens.holder.generation()));
+            let generation = generation.filter(|_| !self.gives_way(&wants))?;
+            let patience = self.shared.node.options.patience * (1 << failures.min(DOUBLINGS_MAX));
+            tokio::time::timeout(patience, self.wait_tokens(&wants, generation)).await.ok()?
+        })
+    }
+
+    fn is_wanted(&self, object: ObjectId) -> bool {
+        self.shared.node.look(|t| t.holder.is_wanted(object))
     }
 
     fn try_acquire(&self, wants: &[Want]) -> Option<TokenSet> {

@@ -31,13 +31,11 @@ pub(super) struct Handovers {
     times: LruCache<ObjectId, Instant>,
     /// Tokens whose flush is over. Those that end together share their envelopes.
     flushed: Vec<Revoked>,
-    /// The time that the last flush took.
-    pub(super) cost: Duration,
 }
 
 impl Default for Handovers {
     fn default() -> Self {
-        Handovers { times: LruCache::new(WATCHED_MAX), flushed: Vec::new(), cost: Duration::ZERO }
+        Handovers { times: LruCache::new(WATCHED_MAX), flushed: Vec::new() }
     }
 }
 
@@ -84,7 +82,6 @@ impl DiskShared {
                     // The node's return has dropped some of the blocks.
                     return disk.revoke(vec![token]);
                 }
-                disk.state.lock().handovers.cost = disk.node.cluster.now().since(began);
             }
             if !wait.is_zero() {
                 tokio::time::sleep_until(until).await;

@@ -11,7 +11,7 @@ use crate::absence::{Courtesy, History, Planted, Used, UsedAfter};
 use crate::api::{DiskError, Mode, ObjectId, Purpose};
 use crate::blocks::allocator::Question;
 use crate::calls::{Calls, Cause, waiting_for};
-use crate::tokens::holder::{Event, Holder, Out, WaiterId};
+use crate::tokens::holder::{Event, Holder, Out, TurnTimes, WaiterId};
 use crate::tokens::message::{Envelope, fs_of};
 use crate::tokens::{Step, Tokens};
 use cluster::{
@@ -32,13 +32,6 @@ use tokio::task::JoinSet;
 const TICK: Duration = Duration::from_millis(50);
 /// Pause before a lease that has expired is checked again.
 pub(super) const LEASE_POLL: Duration = Duration::from_millis(10);
-/// A node keeps a token that several nodes keep asking for at least this long. After that, the turn ends if the token was idle for
-/// as long.
-const TURN_STEP: Duration = Duration::from_millis(3);
-/// A busy turn lasts as long as this many flushes for a hand-over, up to `TURN_MAX`. A reader gets no turn in return, and
-/// waits again for each of its operations. So a turn that only alternates with readers lasts as long as one flush.
-const TURN_FLUSHES: u32 = 8;
-const TURN_MAX: Duration = Duration::from_millis(100);
 /// The maximum number of objects whose last use a node remembers.
 const USES_MAX: usize = 262_144;
 /// Maximum time that a shutdown takes to release the tokens.
@@ -59,6 +52,10 @@ pub struct Options {
     pub age_max: Duration,
     /// Maximum number of blocks that read-ahead fetches at a time.
     pub read_ahead_blocks: usize,
+    /// How long this node keeps a token that other nodes want.
+    pub turns: TurnTimes,
+    /// How long an operation first waits for tokens out of their order. Only a deadlock or a slow node takes longer.
+    pub patience: Duration,
     #[doc(hidden)]
     pub planted: Option<Planted>,
 }
@@ -72,6 +69,8 @@ impl Default for Options {
             age_start: Duration::from_secs(1),
             age_max: Duration::from_millis(4500),
             read_ahead_blocks: 16_384,
+            turns: TurnTimes::default(),
+            patience: Duration::from_millis(100),
             planted: None,
         }
     }
@@ -216,8 +215,8 @@ impl Node {
                         }
                         continue;
                     }
-                    Event::Turn { object } => {
-                        self.spawn(self.clone().end_turn(*object));
+                    Event::Turn { object, until } => {
+                        self.spawn(self.clone().check_turn(*object, *until));
                         continue;
                     }
                     Event::Revoke { object, .. }
@@ -278,18 +277,9 @@ impl Node {
         }
     }
 
-    async fn end_turn(self: Arc<Self>, object: ObjectId) {
-        let cost = self.disk_of(object).map_or(Duration::ZERO, |disk| disk.state.lock().handovers.cost);
-        let began = self.cluster.now();
-        loop {
-            tokio::time::sleep(TURN_STEP).await;
-            let (was_used, has_reader) = self.look(|t| (t.holder.was_used(object), t.holder.alternates_with_readers(object)));
-            let length = if has_reader { cost } else { cost * TURN_FLUSHES };
-            if !was_used || self.cluster.now().since(began) >= length.min(TURN_MAX) {
-                break;
-            }
-        }
-        self.step(|t, now, step| t.with(now, step, |h, out| h.end_turn(object, out)));
+    async fn check_turn(self: Arc<Self>, object: ObjectId, until: cluster::Instant) {
+        self.cluster.sleep(until.since(self.cluster.now())).await;
+        self.step(|t, now, step| t.with(now, step, |h, out| h.check_turn(object, until, out)));
     }
 
     /// Gives access to the tokens.
@@ -504,7 +494,7 @@ impl Sld {
             tasks: Mutex::new(Some(JoinSet::new())),
             stopped: watch::Sender::new(false),
         });
-        node.look(|t| t.holder.take_turns());
+        node.look(|t| t.holder.take_turns(node.options.turns));
         node.transport.register(Channel::Token, Arc::new(Inbox(Arc::downgrade(&node))));
         node.spawn(node.clone().run());
         Arc::new(Sld { node })

@@ -4,11 +4,10 @@
 //! stops new admissions and waits for the current users. Then the shell flushes, and the token is given up. A grant
 //! always serves the first waiter before the token can be revoked, so neither this node nor the others starve.
 //!
-//! If a node had to give a token up while operations waited for it, its next exclusive grant begins a *turn*. Revokes take effect
-//! only after the turn, so that many operations share the cost of the hand-over.
+//! Each grant begins a *turn* (`turn`). A revoke takes effect only after it, so that many operations share one hand-over.
 //!
-//! If a node had changed an object before it lost the token, it asks for the exclusive token at once the next time. A look-up
-//! would otherwise get the shared one, and the change after it would cost a second hand-over.
+//! A look-up usually precedes a change. If it got the shared token, the change would cost a second hand-over. So a node that has
+//! changed an object gives the whole token up, even to a reader, and it asks for the exclusive token the next time.
 //!
 //! Invariants:
 //! - An operation is admitted only under a token that covers its mode. While a revoke waits, the node admits only the waiter for
@@ -25,14 +24,20 @@
 //! Excludes: requests of other nodes (`master`), dirty blocks (`writeback`).
 
 mod recovery;
+mod turn;
+
+pub use turn::TurnTimes;
 
 use crate::api::{Mode, ObjectId};
 use crate::blocks::packed::Packed;
 use crate::tokens::message::{Asserted, History, Membership, Msg, region_of};
-use cluster::{BlockNo, NodeId, VecSet};
+use cluster::config::Level;
+use cluster::{BlockNo, Instant, NodeId, VecSet};
 use lru::LruCache;
 use mirror::REGION_BLOCKS;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+use turn::Turn;
 
 /// Maximum number of objects for which the node expects a change.
 const CHANGED_MAX: std::num::NonZeroUsize = std::num::NonZeroUsize::new(256).unwrap();
@@ -73,10 +78,12 @@ pub enum Event {
         /// The inode that the operation wants.
         object: ObjectId,
     },
-    /// A turn begins. The shell must call `end_turn` in a moment, or once the token is idle (`was_used`).
+    /// A revoke waits for the end of a turn, and no operation uses the token. The shell must call `check_turn` in time.
     Turn {
         /// The object whose token this node keeps during the turn.
         object: ObjectId,
+        /// When the turn ends, unless another operation comes first.
+        until: Instant,
     },
     /// An inode has come with its token. No operation has used that token yet.
     Carried {
@@ -131,6 +138,7 @@ struct Entry {
     /// Whether the token was adopted and the master does not know of it.
     untold: bool,
     asked: Option<Mode>,
+    asked_at: Instant,
     /// Whether other nodes must give the token up for this request.
     steal: bool,
     /// Whether `Event::Asking` was sent and not answered yet.
@@ -145,21 +153,18 @@ struct Entry {
     revoke: Option<Option<Mode>>,
     /// Set while the shell handles `Event::Revoke`: the mode that may stay.
     flushing: Option<Option<Mode>>,
+    flushing_since: Instant,
     open_elsewhere: bool,
-    /// Whether operations waited when this node gave the token up.
-    is_contended: bool,
-    has_turn: bool,
-    /// Whether the node still had the token when the last grant came. Then no other writer has come between.
-    is_upgraded: bool,
-    /// Whether an operation was admitted since the last call of `was_used`.
-    was_used: bool,
+    turn: Option<Box<Turn>>,
+    /// Whether the master has said that a reader waits for this grant.
+    has_reader: bool,
     /// Whether an operation has changed the object since the node got the token.
     has_changed: bool,
     /// Whether the object has had an essential write of `WriteClass::Times` since another node could last read it.
     is_stamped: bool,
     /// Whether a master has asked for the token.
     is_wanted: bool,
-    /// A prefetch that waits for `consent`.
+    /// A request for which no operation waits yet. It may have to wait for `consent`.
     ahead: Option<Mode>,
     is_prefetched: bool,
     /// Whether an operation has used the object since the last grant. A look-up is no use.
@@ -169,7 +174,28 @@ struct Entry {
 impl Entry {
     /// The revoke that is in effect.
     fn revoking(&self) -> Option<Option<Mode>> {
-        self.revoke.filter(|_| !self.has_turn)
+        self.revoke.filter(|_| self.turn.is_none())
+    }
+
+    /// Ends the turn if a revoke has waited long enough for it. Otherwise returns the time for a timer, if the turn needs one.
+    fn advance_turn(&mut self, now: Instant, times: TurnTimes, hears_of_readers: bool) -> Option<Instant> {
+        let keep = self.revoke?;
+        let is_in_use = self.used() || !self.queue.is_empty();
+        let lacks_mode = self.queue.front().is_some_and(|(_, mode)| self.held < Some(*mode));
+        let stalls_reader = self.has_changed && (self.has_reader || keep.is_some() || !hears_of_readers);
+        let turn = self.turn.as_mut()?;
+        let end = turn.end(if stalls_reader { times.brief } else { times.long }, is_in_use);
+        if now >= end || lacks_mode {
+            self.turn = None;
+            return None;
+        }
+        // The end of an operation leads here again.
+        (!is_in_use && !std::mem::replace(&mut turn.has_timer, true)).then_some(end)
+    }
+
+    /// Whether the whole token goes to a node that has asked only for the shared one.
+    fn yields(&self) -> bool {
+        self.has_changed && self.has_reader
     }
 
     fn used(&self) -> bool {
@@ -196,7 +222,6 @@ impl Entry {
     }
 
     fn admit(&mut self, mode: Mode) {
-        self.was_used = true;
         match mode {
             Mode::Shared => self.readers += 1,
             Mode::Exclusive => self.writer = true,
@@ -235,13 +260,14 @@ pub struct Holder {
     /// Number of operations that began before the last reset and still run. No operation is admitted before they have ended.
     zombies: u64,
     held_count: usize,
-    takes_turns: bool,
-    carries_inodes: bool,
+    /// The latest time that the caller has passed.
+    now: Instant,
+    turns: TurnTimes,
+    level: Level,
     /// The last message, if it was `Carried`: its object, number and inode.
     carried: Option<((ObjectId, u64), Packed)>,
-    /// Objects that this node had changed when other nodes took them, each with its `is_contended`. A node that first yields to
-    /// a reader can lose the token and its entry between two operations, and must still get its next turn.
-    changed: LruCache<ObjectId, bool>,
+    /// Objects that this node had changed when other nodes took them, each with the time that its flush took.
+    changed: LruCache<ObjectId, Duration>,
     contention: u64,
 }
 
@@ -267,8 +293,9 @@ impl Holder {
             generation: 0,
             zombies: 0,
             held_count: 0,
-            takes_turns: false,
-            carries_inodes: false,
+            now: Instant::default(),
+            turns: TurnTimes::NONE,
+            level: Level::FIRST,
             carried: None,
             changed: LruCache::new(CHANGED_MAX),
             contention: 0,
@@ -276,18 +303,28 @@ impl Holder {
     }
 
     /// Enables turns. The shell needs a timer for them.
-    pub fn take_turns(&mut self) {
-        self.takes_turns = true;
+    pub fn take_turns(&mut self, times: TurnTimes) {
+        self.turns = times;
     }
 
-    /// Sets whether all nodes understand `Msg::Carried`.
-    pub fn carry_inodes(&mut self, carries_inodes: bool) {
-        self.carries_inodes = carries_inodes;
+    /// Sets the level whose messages all nodes understand.
+    pub(super) fn set_level(&mut self, level: Level) {
+        self.level = level;
+    }
+
+    /// Advances the holder's time.
+    pub(super) fn pass_time(&mut self, now: Instant) {
+        self.now = self.now.max(now);
+    }
+
+    /// Whether a master waits for a token.
+    pub fn is_wanted(&self, object: ObjectId) -> bool {
+        self.objects.get(&object).is_some_and(|e| e.is_wanted && e.revoke.is_some())
     }
 
     /// Whether a token that the shell gives up goes to another node, which can use its inode.
     pub fn passes_on(&self, object: ObjectId) -> bool {
-        self.carries_inodes && self.objects.get(&object).is_some_and(|e| e.is_wanted)
+        self.level >= Level::SHORTCUTS && self.is_wanted(object)
     }
 
     /// How often masters have revoked tokens that this node had prefetched.
@@ -295,17 +332,7 @@ impl Holder {
         self.contention
     }
 
-    /// Whether the node has a turn, and operations have used the token since the last call.
-    pub fn was_used(&mut self, object: ObjectId) -> bool {
-        self.objects.get_mut(&object).is_some_and(|e| e.has_turn && (std::mem::take(&mut e.was_used) || e.used()))
-    }
-
-    /// Whether the token has come back from readers, and a reader wants it again.
-    pub fn alternates_with_readers(&self, object: ObjectId) -> bool {
-        self.objects.get(&object).is_some_and(|e| e.is_upgraded && e.revoke == Some(Some(Mode::Shared)))
-    }
-
-    /// Like `writing`, and notes whether that operation makes a change that programs see.
+    /// Whether an operation has the exclusive token. Notes whether that operation makes a change that programs see.
     pub fn writes(&mut self, object: ObjectId, is_change: bool) -> bool {
         self.objects.get_mut(&object).filter(|e| e.writer).map(|e| e.has_changed |= is_change).is_some()
     }
@@ -331,9 +358,11 @@ impl Holder {
         }
     }
 
-    /// The shell's answer to `Event::Turn`.
-    pub fn end_turn(&mut self, object: ObjectId, out: &mut Out) {
-        if self.objects.get_mut(&object).is_some_and(|e| std::mem::take(&mut e.has_turn)) {
+    /// The shell's answer to `Event::Turn`, once the time `until` has come.
+    pub fn check_turn(&mut self, object: ObjectId, until: Instant, out: &mut Out) {
+        self.pass_time(until);
+        if let Some(turn) = self.objects.get_mut(&object).and_then(|e| e.turn.as_mut()) {
+            turn.has_timer = false;
             self.poll(object, out);
         }
     }
@@ -403,13 +432,22 @@ impl Holder {
     /// Prefetches tokens of inodes that operations will need soon. Nothing uses them yet, so this node gives them up at once if
     /// another one wants them.
     pub fn ask_ahead(&mut self, wants: &[(ObjectId, Mode)], out: &mut Out) {
+        self.ask_early(wants, true, out);
+    }
+
+    /// Asks for all inodes of an operation at once. The operation then waits for one after the other.
+    pub fn ask_together(&mut self, wants: &[(ObjectId, Mode)], out: &mut Out) {
+        self.ask_early(wants, false, out);
+    }
+
+    fn ask_early(&mut self, wants: &[(ObjectId, Mode)], is_prefetch: bool, out: &mut Out) {
         for (object, mode) in wants {
             if self.zombies > 0 || !matches!(object, ObjectId::Inode(_)) {
                 continue;
             }
             let e = self.objects.entry(*object).or_default();
             if e.is_quiet() && e.held < Some(*mode) {
-                (e.ahead, e.is_prefetched) = (Some(*mode), true);
+                (e.ahead, e.is_prefetched) = (Some(*mode), is_prefetch);
                 self.idle.pop(object);
                 self.poll(*object, out);
             }
@@ -440,6 +478,9 @@ impl Holder {
             match mode {
                 Mode::Shared => e.readers = e.readers.saturating_sub(1),
                 Mode::Exclusive => e.writer = false,
+            }
+            if let Some(turn) = &mut e.turn {
+                turn.used = self.now;
             }
             self.poll(object, out);
         }
@@ -484,7 +525,7 @@ impl Holder {
         if let Some(e) = self.objects.get_mut(&object)
             && e.held.is_some()
         {
-            e.revoke = Some(None);
+            (e.revoke, e.turn) = (Some(None), None);
             self.poll(object, out);
         }
     }
@@ -541,15 +582,14 @@ impl Holder {
                 if e.held.is_none() {
                     self.held_count += 1;
                 }
-                e.is_upgraded = e.held.is_some();
                 (e.held, e.seq, e.asked, e.open_elsewhere) = (Some(mode), seq, None, open_elsewhere);
-                (e.untold, e.is_wanted, e.has_use) = (false, false, false);
+                (e.untold, e.is_wanted, e.has_reader, e.has_use) = (false, false, false, false);
                 e.revoke = None; // it was for an older grant, and the master has decided otherwise
                 e.owed = !e.queue.is_empty();
-                e.has_turn = mode == Mode::Exclusive && std::mem::take(&mut e.is_contended);
-                if e.has_turn {
-                    out.events.push(Event::Turn { object });
-                }
+                let flush = if mode == Mode::Exclusive { self.changed.pop(&object) } else { None };
+                let has_turn = e.owed || matches!(object, ObjectId::Inode(_)) && !e.is_prefetched;
+                let awaited = self.now.since(e.asked_at);
+                e.turn = has_turn.then(|| Box::new(Turn::begin(self.now, self.turns, awaited, flush.unwrap_or_default())));
                 match object {
                     ObjectId::Region(mirror, region) => {
                         // Inodes that this node wants or holds must not be allocated either.
@@ -579,6 +619,12 @@ impl Holder {
                 // An operation that was admitted earlier also sees this, if it asks afterwards.
                 if let Some(e) = self.objects.get_mut(&object).filter(|e| e.held.is_some()) {
                     e.open_elsewhere = true;
+                }
+            }
+            Msg::ReaderWaits { object, seq } => {
+                if let Some(e) = self.objects.get_mut(&object).filter(|e| e.held.is_some() && e.seq <= seq) {
+                    e.has_reader = true;
+                    self.poll(object, out);
                 }
             }
             Msg::Denied { object } => {
@@ -656,15 +702,12 @@ impl Holder {
         // A new master may demand more than the previous one. Then the shell must drop that as well, before it is given up.
         if let Some(keep) = e.revoke.filter(|keep| done <= *keep) {
             e.revoke = None;
-            (e.has_turn, e.is_stamped) = (false, false);
-            e.is_contended |= self.takes_turns && !e.queue.is_empty();
-            let was = e.held;
+            (e.turn, e.is_stamped) = (None, false);
+            let (was, yields) = (e.held, e.yields());
             e.held = e.held.and_then(|h| keep.map(|k| k.min(h)));
-            if was.is_some() && e.held.is_none() {
-                self.held_count -= 1;
-                if std::mem::take(&mut e.has_changed) && e.is_wanted {
-                    self.changed.put(object, e.is_contended);
-                }
+            self.held_count -= usize::from(was.is_some() && e.held.is_none());
+            if std::mem::take(&mut e.has_changed) && e.is_wanted {
+                self.changed.put(object, self.now.since(e.flushing_since));
             }
             let (seq, held, untold) = (e.seq, e.held, e.untold);
             // If the master does not know of the token, it need not learn of its release. It asks if it must know.
@@ -672,7 +715,11 @@ impl Holder {
                 if let Some(inode) = inode {
                     self.send(object, Msg::Carried { object, seq, is_release: true, inode }, out);
                 }
-                self.send_release(object, seq, held, reserved, out);
+                if yields && held.is_none() {
+                    self.send(object, Msg::Yield { object, seq, open: self.opens.contains(&object) }, out);
+                } else {
+                    self.send_release(object, seq, held, reserved, out);
+                }
             }
         }
         self.poll(object, out);
@@ -697,7 +744,8 @@ impl Holder {
     }
 
     fn send(&mut self, object: ObjectId, msg: Msg, out: &mut Out) {
-        if self.unasserted.as_ref().is_some_and(|h| h.moved(object)) && !matches!(msg, Msg::Request { .. }) {
+        if self.unasserted.as_ref().is_some_and(|h| h.moved(object)) && !matches!(msg, Msg::Request { .. } | Msg::Prefetch { .. })
+        {
             return;
         }
         if let Some((master, _)) = self.membership.master(object) {
@@ -708,6 +756,8 @@ impl Holder {
     /// Advances one object as far as possible.
     fn poll(&mut self, object: ObjectId, out: &mut Out) {
         let Some(e) = self.objects.get_mut(&object) else { return };
+        let is_sharing = self.level >= Level::SHARING;
+        out.events.extend(e.advance_turn(self.now, self.turns, is_sharing).map(|until| Event::Turn { object, until }));
         let mut ask = None;
         if self.zombies == 0 {
             if let Some(keep) = e.revoking() {
@@ -720,8 +770,8 @@ impl Holder {
                             out.events.push(Event::Admitted(waiter));
                         }
                         _ if e.held > keep => {
-                            e.owed = false;
-                            e.flushing = Some(keep);
+                            let keep = keep.filter(|_| !e.yields());
+                            (e.owed, e.revoke, e.flushing, e.flushing_since) = (false, Some(keep), Some(keep), self.now);
                             out.events.push(Event::Revoke { object, keep, generation: self.generation });
                         }
                         _ => {
@@ -750,7 +800,7 @@ impl Holder {
         }
         // A revoke or a grant makes a prefetch pointless.
         e.ahead = e.ahead.filter(|mode| e.held < Some(*mode) && e.asked.is_none() && e.revoke.is_none() && self.zombies == 0);
-        let is_needed = ask.is_some();
+        let is_prefetch = ask.is_none() && e.is_prefetched;
         let ask = ask.max(e.ahead);
         if let (Some(_), ObjectId::Inode(p)) = (ask, object) {
             let b = BlockNo::unpack(p);
@@ -766,11 +816,13 @@ impl Holder {
         }
         let Some(e) = self.objects.get_mut(&object) else { return };
         if let Some(mode) = ask {
-            let last_change = if is_needed { self.changed.pop(&object) } else { None };
-            e.is_contended |= last_change == Some(true);
-            let mode = if last_change.is_some() { Mode::Exclusive } else { mode };
-            (e.asked, e.steal, e.ahead) = (Some(mode), true, None);
-            self.send(object, Msg::Request { object, mode, steal: true }, out);
+            let mode = if !is_prefetch && self.changed.contains(&object) { Mode::Exclusive } else { mode };
+            (e.asked, e.asked_at, e.steal, e.ahead) = (Some(mode), self.now, true, None);
+            let request = match mode {
+                Mode::Shared if is_prefetch && is_sharing => Msg::Prefetch { object },
+                _ => Msg::Request { object, mode, steal: true },
+            };
+            self.send(object, request, out);
             return;
         }
         let quiet = e.is_quiet();
@@ -815,83 +867,4 @@ impl Holder {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use cluster::{Epoch, Incarnation};
-
-    #[test]
-    fn wanted_inodes_are_never_forgotten() {
-        let (master, wanted, other) = (NodeId(1), ObjectId::Inode(7), ObjectId::Inode(8));
-        let membership = Membership { epoch: Epoch(1), up: [(master, Incarnation(1))].into() };
-        let (mut holder, mut history, mut out) = (Holder::new(10), History::default(), Out::default());
-        history.push(membership.clone());
-        holder.epoch(&membership, &history, &mut out);
-        holder.reassert(&mut out);
-        holder.ask_ahead(&[(wanted, Mode::Shared)], &mut out);
-        out = Out::default();
-        for object in [wanted, other] {
-            holder.receive(master, Msg::Forgotten { object }, &mut out);
-        }
-        assert_eq!(out.events, [Event::Forgotten { object: other }]);
-    }
-
-    #[test]
-    fn tokens_asked_ahead_need_no_wait() {
-        let master = NodeId(1);
-        let wants: Vec<_> = (7..9).map(|index| (ObjectId::Inode(index), Mode::Shared)).collect();
-        let membership = Membership { epoch: Epoch(1), up: [(master, Incarnation(1))].into() };
-        let mut history = History::default();
-        history.push(membership.clone());
-        let (mut holder, mut out) = (Holder::new(10), Out::default());
-        holder.epoch(&membership, &history, &mut out);
-        holder.reassert(&mut out);
-        out = Out::default();
-        holder.ask_ahead(&wants, &mut out);
-        holder.ask_ahead(&wants, &mut out);
-        assert_eq!(out.sends.len(), 2, "one request for each");
-        for (object, mode) in &wants {
-            let grant = Msg::Grant { object: *object, mode: *mode, seq: 1, open_elsewhere: false, busy: Vec::new() };
-            holder.receive(master, grant, &mut out);
-            holder.check_invariants();
-        }
-        assert!(holder.try_acquire(&wants) && out.events.is_empty());
-        // The holder releases an idle token as soon as another node wants it.
-        wants.iter().for_each(|(object, mode)| holder.done(0, *object, *mode, &mut out));
-        holder.receive(master, Msg::Revoke { object: wants[0].0, seq: 1, keep: None }, &mut out);
-        assert_eq!(out.events, [Event::Revoke { object: wants[0].0, keep: None, generation: 0 }]);
-    }
-
-    #[test]
-    fn a_stricter_revoke_needs_a_second_flush() {
-        let (object, master) = (ObjectId::Task(1, 1), NodeId(1));
-        let mut holder = Holder::new(10);
-        let mut history = History::default();
-        let mut enter = |holder: &mut Holder, epoch| {
-            let membership = Membership { epoch: Epoch(epoch), up: [(master, Incarnation(epoch))].into() };
-            history.push(membership.clone());
-            let mut out = Out::default();
-            holder.epoch(&membership, &history, &mut out);
-            holder.reassert(&mut out);
-        };
-        let receive = |holder: &mut Holder, msg| {
-            let mut out = Out::default();
-            holder.receive(master, msg, &mut out);
-            holder.check_invariants();
-            out.events
-        };
-        enter(&mut holder, 1);
-        let grant = Msg::Grant { object, mode: Mode::Exclusive, seq: 7, open_elsewhere: false, busy: Vec::new() };
-        assert_eq!(receive(&mut holder, grant), []);
-        let event = |keep| [Event::Revoke { object, keep, generation: 0 }];
-        let shared = Some(Mode::Shared);
-        assert_eq!(receive(&mut holder, Msg::Revoke { object, seq: 7, keep: shared }), event(shared));
-        enter(&mut holder, 2);
-        assert_eq!(receive(&mut holder, Msg::Revoke { object, seq: 7, keep: None }), [], "the shell is still flushing");
-        let mut out = Out::default();
-        holder.flushed(0, object, Vec::new(), &mut out);
-        assert!(out.events == event(None) && out.sends.is_empty(), "{out:?}");
-        holder.flushed(0, object, Vec::new(), &mut out);
-        let released = |msg: &Msg| matches!(msg, Msg::Release { seq: 7, keep: None, .. });
-        assert!(out.sends.len() == 1 && released(&out.sends[0].1) && holder.held(object).is_none(), "{out:?}");
-    }
-}
+mod tests;

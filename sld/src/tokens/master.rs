@@ -5,6 +5,7 @@
 //! - At most one node holds an object exclusively, and then no other node holds it at all.
 //! - Requests for an object are granted in arrival order. If a request needs other nodes to give up the
 //!   token, each of them is asked once per request.
+//! - From `Level::SHARING` on, an exclusive holder learns that a reader waits, wherever that one is in the queue.
 //! - Nothing is granted before the mirrors have recovered. An object that moved to this node in this epoch is granted
 //!   only after every member has asserted what it holds.
 //! - A node that holds an object exclusively learns whether another node has it open. The grant says so. A node that was cut off
@@ -18,6 +19,7 @@
 use crate::api::{Mode, ObjectId};
 use crate::blocks::packed::Packed;
 use crate::tokens::message::{Asserted, History, Membership, Msg, by_region, region_of};
+use cluster::config::Level;
 use cluster::{BlockNo, NodeId, VecMap, VecSet};
 use mirror::REGION_BLOCKS;
 use smallvec::SmallVec;
@@ -31,6 +33,14 @@ struct Held {
     seq: u64,
     /// Whether a revoke is in flight. No other is sent before the node has replied.
     revoking: bool,
+    /// Whether the master has sent `ReaderWaits`.
+    knows_reader: bool,
+}
+
+impl Held {
+    fn new(mode: Mode, seq: u64) -> Held {
+        Held { mode, seq, revoking: false, knows_reader: false }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +48,14 @@ struct Waiting {
     node: NodeId,
     mode: Mode,
     steal: bool,
+    is_prefetch: bool,
+}
+
+impl Waiting {
+    /// Whether an operation waits for the shared token.
+    fn is_reader(&self) -> bool {
+        self.mode == Mode::Shared && !self.is_prefetch
+    }
 }
 
 /// The holders of an object, sorted by node. There is nearly always one.
@@ -141,6 +159,7 @@ pub struct Master {
     reserved: BTreeMap<u64, NodeId>,
     seq: u64,
     me: NodeId,
+    level: Level,
     membership: Membership,
     history: History,
     mirrors_recovered: bool,
@@ -151,14 +170,22 @@ pub struct Master {
     waits: VecMap<(NodeId, NodeId), u64>,
     /// Number of the last grant when a node was asked to assert everything. The node's reply may not include later grants.
     asked_at: VecMap<NodeId, u64>,
-    /// The last message, if it was `Carried`: its sender, object, number and inode.
-    carried: Option<((NodeId, ObjectId, u64), Packed)>,
+    /// The last message, if it was `Carried`.
+    carried: Option<Carried>,
 }
+
+/// The sender, the object and the number of a `Msg::Carried`, and its inode.
+type Carried = ((NodeId, ObjectId, u64), Packed);
 
 /// Messages to send: (receiver, message).
 pub type Sends = Vec<(NodeId, Msg)>;
 
 impl Master {
+    /// Sets the level whose messages all nodes understand.
+    pub(super) fn set_level(&mut self, level: Level) {
+        self.level = level;
+    }
+
     /// Begins a new epoch. `history` ends with `membership`.
     pub fn epoch(&mut self, me: NodeId, membership: &Membership, history: &History) {
         let old = std::mem::replace(&mut self.membership, membership.clone());
@@ -203,12 +230,15 @@ impl Master {
     pub fn receive(&mut self, from: NodeId, msg: Msg, out: &mut Sends) {
         let carried = self.carried.take();
         match msg {
-            Msg::Request { object, mode, steal } => self.request(from, object, mode, steal, out),
+            Msg::Request { object, mode, steal } => {
+                self.request(object, Waiting { node: from, mode, steal, is_prefetch: false }, out)
+            }
+            Msg::Prefetch { object } => {
+                self.request(object, Waiting { node: from, mode: Mode::Shared, steal: true, is_prefetch: true }, out);
+            }
             Msg::Carried { object, seq, inode, .. } => self.carried = Some(((from, object, seq), inode)),
             Msg::Release { object, seq, keep, open, adopted, reserved } => {
-                // While the sender has had this grant, no other node can have changed the inode.
-                let held = self.objects.get(&object).and_then(|e| e.holders.get(from));
-                let carried = carried.filter(|(of, _)| *of == (from, object, seq) && held.is_some_and(|held| held.seq == seq));
+                let inode = self.carried_by(from, object, seq, carried);
                 self.release(from, object, seq, keep, open);
                 for a in adopted {
                     self.register(from, a);
@@ -217,14 +247,16 @@ impl Master {
                     let packed = |i: &u32| BlockNo::new(cluster::MirrorId(mirror), *i).pack();
                     self.reserved.extend(reserved.iter().map(|i| (packed(i), from)));
                 }
-                let mut sends = Sends::new();
-                self.pump(object, &mut sends);
-                for (to, msg) in sends {
-                    if let (Msg::Grant { seq, .. }, Some((_, inode))) = (&msg, &carried) {
-                        out.push((to, Msg::Carried { object, seq: *seq, is_release: false, inode: inode.clone() }));
-                    }
-                    out.push((to, msg));
+                self.pass_on(object, inode, out);
+            }
+            Msg::Yield { object, seq, open } => {
+                let inode = self.carried_by(from, object, seq, carried);
+                self.release(from, object, seq, None, open);
+                let unheld = self.objects.get_mut(&object).filter(|e| e.holders.0.is_empty());
+                if let Some(next) = unheld.and_then(|e| e.wanted.as_mut()?.queue.front_mut()).filter(|next| next.is_reader()) {
+                    next.mode = Mode::Exclusive;
                 }
+                self.pass_on(object, inode, out);
             }
             Msg::Forget { object, seq, open } => {
                 self.release(from, object, seq, None, open);
@@ -275,6 +307,7 @@ impl Master {
             | Msg::Revoke { .. }
             | Msg::ReassertAll
             | Msg::Opened { .. }
+            | Msg::ReaderWaits { .. }
             | Msg::OpensKnown
             | Msg::Nothing => {}
         }
@@ -288,11 +321,29 @@ impl Master {
         out.extend(self.membership.up.keys().map(|n| (*n, Msg::OpensKnown)));
     }
 
-    fn request(&mut self, from: NodeId, object: ObjectId, mode: Mode, steal: bool, out: &mut Sends) {
+    /// The inode that has come with a release. While the sender has had this grant, no other node can have changed it.
+    fn carried_by(&self, from: NodeId, object: ObjectId, seq: u64, carried: Option<Carried>) -> Option<Packed> {
+        let held = self.objects.get(&object)?.holders.get(from)?;
+        carried.filter(|(of, _)| *of == (from, object, seq) && held.seq == seq).map(|(_, inode)| inode)
+    }
+
+    /// Grants a token that was just released, together with its inode.
+    fn pass_on(&mut self, object: ObjectId, inode: Option<Packed>, out: &mut Sends) {
+        let mut sends = Sends::new();
+        self.pump(object, &mut sends);
+        for (to, msg) in sends {
+            if let (Msg::Grant { seq, .. }, Some(inode)) = (&msg, &inode) {
+                out.push((to, Msg::Carried { object, seq: *seq, is_release: false, inode: inode.clone() }));
+            }
+            out.push((to, msg));
+        }
+    }
+
+    fn request(&mut self, object: ObjectId, request: Waiting, out: &mut Sends) {
         // A request that is repeated after an epoch change keeps its place in the queue.
-        self.objects.entry(object).or_default().want(|wanted| match wanted.queue.iter_mut().find(|w| w.node == from) {
-            Some(w) => (w.mode, w.steal) = (mode, steal),
-            None => wanted.queue.push_back(Waiting { node: from, mode, steal }),
+        self.objects.entry(object).or_default().want(|wanted| match wanted.queue.iter_mut().find(|w| w.node == request.node) {
+            Some(w) => *w = request,
+            None => wanted.queue.push_back(request),
         });
         self.pump(object, out);
     }
@@ -351,7 +402,7 @@ impl Master {
             // master has presumed, and the node will reply to that.
             Some(held) if held.seq > a.seq => held.mode = held.mode.max(a.mode),
             Some(held) if held.seq == a.seq => held.mode = a.mode,
-            _ => entry.holders.insert(from, Held { mode: a.mode, seq: a.seq, revoking: false }),
+            _ => entry.holders.insert(from, Held::new(a.mode, a.seq)),
         }
     }
 
@@ -404,10 +455,15 @@ impl Master {
                     continue;
                 }
                 let keep = (first.mode == Mode::Shared).then_some(Mode::Shared);
-                for (n, h) in entry.holders.0.iter_mut().filter(|(n, h)| stands(n, h) && !h.revoking) {
-                    h.revoking = true;
-                    *self.waits.entry((first.node, *n)).or_default() += 1;
-                    out.push((*n, Msg::Revoke { object, seq: h.seq, keep }));
+                let has_reader = self.level >= Level::SHARING && entry.queue().any(Waiting::is_reader);
+                for (n, h) in entry.holders.0.iter_mut().filter(|(n, h)| stands(n, h)) {
+                    if has_reader && h.mode == Mode::Exclusive && !std::mem::replace(&mut h.knows_reader, true) {
+                        out.push((*n, Msg::ReaderWaits { object, seq: h.seq }));
+                    }
+                    if !std::mem::replace(&mut h.revoking, true) {
+                        *self.waits.entry((first.node, *n)).or_default() += 1;
+                        out.push((*n, Msg::Revoke { object, seq: h.seq, keep }));
+                    }
                 }
                 break;
             }
@@ -415,7 +471,7 @@ impl Master {
                 entry.asked = true;
                 if let Some(node) = self.presumed(object).filter(|n| *n != first.node) {
                     self.seq += 1;
-                    let held = Held { mode: Mode::Exclusive, seq: self.seq, revoking: false };
+                    let held = Held::new(Mode::Exclusive, self.seq);
                     self.objects.entry(object).or_default().holders.insert(node, held);
                 }
                 continue;
@@ -424,10 +480,9 @@ impl Master {
                 wanted.queue.pop_front();
             });
             self.seq += 1;
-            let held = Held { mode: first.mode, seq: self.seq, revoking: false };
             // The node must not get a weaker token than the one it has, because it has not flushed for that.
             let mode = entry.holders.get(first.node).map_or(first.mode, |h| h.mode.max(first.mode));
-            entry.holders.insert(first.node, Held { mode, ..held });
+            entry.holders.insert(first.node, Held::new(mode, self.seq));
             let open_elsewhere = entry.opens().any(|n| n != first.node);
             let busy = self.busy(object);
             out.push((first.node, Msg::Grant { object, mode, seq: self.seq, open_elsewhere, busy }));

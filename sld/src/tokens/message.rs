@@ -153,6 +153,30 @@ pub enum Msg {
         /// The inode's block.
         inode: Packed,
     },
+    /// Holder to master: requests a shared token for which no operation waits yet. The other holders keep theirs shared. It needs
+    /// `Level::SHARING`, like all later variants.
+    Prefetch {
+        /// The inode whose token the node wants.
+        object: ObjectId,
+    },
+    /// Master to exclusive holder, before or after a `Revoke`: an operation on another node waits for the shared token. A holder
+    /// that has changed the object shortens its turn, and answers the revoke with `Yield`.
+    ReaderWaits {
+        /// The object that the reader wants.
+        object: ObjectId,
+        /// The number of the holder's grant.
+        seq: u64,
+    },
+    /// Holder to master: like a `Release` that keeps nothing. The node has changed the object, so the reader that comes next will
+    /// probably change it too. That reader gets the exclusive token.
+    Yield {
+        /// The object whose token the node releases.
+        object: ObjectId,
+        /// The number of the grant.
+        seq: u64,
+        /// Whether this node has the object open.
+        open: bool,
+    },
 }
 
 impl Msg {
@@ -179,6 +203,9 @@ impl Msg {
             | Msg::Forgotten { object }
             | Msg::Open { object, .. }
             | Msg::Carried { object, .. }
+            | Msg::Prefetch { object }
+            | Msg::ReaderWaits { object, .. }
+            | Msg::Yield { object, .. }
             | Msg::Opened { object } => Some(*object),
             Msg::Unreserve { .. } | Msg::Reassert { .. } | Msg::ReassertAll | Msg::Nothing | Msg::OpensKnown => None,
         }

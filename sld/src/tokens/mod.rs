@@ -83,6 +83,7 @@ impl Tokens {
     /// Calls the holder, and passes on the results.
     pub fn with<R>(&mut self, now: Instant, step: &mut Step, f: impl FnOnce(&mut Holder, &mut Out) -> R) -> R {
         let mut out = Out::default();
+        self.holder.pass_time(now);
         let r = f(&mut self.holder, &mut out);
         self.route(out, step);
         self.settle(now, step);
@@ -93,7 +94,9 @@ impl Tokens {
     pub fn view(&mut self, now: Instant, view: &View, step: &mut Step) {
         let membership = Membership::of(&view.config);
         let mine = membership.up.get(&self.me).copied();
-        self.holder.carry_inodes(view.config.level >= cluster::config::Level::SHORTCUTS);
+        self.holder.pass_time(now);
+        self.holder.set_level(view.config.level);
+        self.master.set_level(view.config.level);
         if !view.member || mine.is_none() {
             if self.member {
                 self.lose_everything(step);
@@ -183,6 +186,7 @@ impl Tokens {
 
     /// Handles an envelope. The shell must have witnessed its clock.
     pub fn receive(&mut self, now: Instant, from: NodeId, envelope: Envelope, step: &mut Step) {
+        self.holder.pass_time(now);
         if envelope.epoch > self.epoch || (envelope.epoch == self.epoch && !self.member) {
             let kept = self.early.entry(from).or_default();
             if kept.len() < EARLY_MAX {
@@ -218,6 +222,7 @@ impl Tokens {
             | Msg::Revoke { .. }
             | Msg::Forgotten { .. }
             | Msg::Opened { .. }
+            | Msg::ReaderWaits { .. }
             | Msg::Carried { is_release: false, .. }
             | Msg::OpensKnown => self.holder.receive(from, msg, &mut out),
             Msg::ReassertAll => self.holder.reassert_all(from, &self.history, &mut out),

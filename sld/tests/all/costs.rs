@@ -2,7 +2,8 @@
 
 use crate::world::{REGION, World, change, create, read};
 use cluster::BlockNo;
-use sld::{Disk, Use};
+use sld::tokens::holder::TurnTimes;
+use sld::{Disk, Options, Use};
 use std::cell::Cell;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -29,9 +30,15 @@ async fn leases_cost_the_same_in_large_clusters() {
     assert!(small > 0 && large <= 2 * small, "{small} offers, and {large} in the large cluster");
 }
 
+/// Three nodes whose turns outlast a pause of 1 ms, which is the shortest in virtual time.
+async fn slow_world() -> World {
+    let turns = TurnTimes { pause: Duration::from_millis(2), ..TurnTimes::default() };
+    World::with(3, REGION, 2, Options { turns, ..Options::default() }).await
+}
+
 #[tokio::test(start_paused = true)]
 async fn busy_writers_share_hand_overs() {
-    let world = World::new(3, REGION, 2).await;
+    let world = slow_world().await;
     let block = create(&world.disk(1), 0).await;
     let writer = async |node| {
         for number in 1..=100 {
@@ -64,7 +71,7 @@ async fn read_fifty_times(world: &World, node: usize, block: BlockNo) {
 
 #[tokio::test(start_paused = true)]
 async fn readers_wait_only_for_short_turns() {
-    let world = World::new(3, REGION, 2).await;
+    let world = slow_world().await;
     let (block, changes) = (create(&world.disk(1), 0).await, Cell::new(0));
     tokio::select! {
         biased;
@@ -88,7 +95,7 @@ async fn keep_creating(world: &World, node: usize, block: BlockNo, changes: &Cel
 }
 
 async fn assert_equal_shares(writer: impl AsyncFn(&World, usize, BlockNo, &Cell<u32>)) {
-    let world = World::new(3, REGION, 2).await;
+    let world = slow_world().await;
     let (block, changes) = (create(&world.disk(1), 0).await, [Cell::new(0), Cell::new(0)]);
     tokio::select! {
         biased;

@@ -15,8 +15,10 @@ async fn other_nodes_read_each_write() {
     assert_eq!(read(&w.disk(1), b).await, 8);
     assert_eq!(change(&w.disk(2), b, 9).await, 8);
     assert_eq!(read(&w.disk(3), b).await, 9);
-    let told = w.n(1).told.revoked.lock().clone();
-    assert_eq!(told[0], (inode(b), Some(Mode::Shared)), "the writer keeps reading");
+    assert_eq!(read(&w.disk(1), b).await, 9);
+    let told = [1, 3].map(|node| w.n(node).told.revoked.lock().clone());
+    assert_eq!(told[0][0], (inode(b), None), "a changed token moves whole");
+    assert_eq!(told[1].last(), Some(&(inode(b), Some(Mode::Shared))), "readers share an unchanged one");
     w.check();
 }
 

@@ -9,10 +9,11 @@
 //!
 //! At the end, every operation that waited was served.
 
+use cluster::config::Level;
 use cluster::testing::{Rng, test_config};
 use cluster::{BlockNo, Config, Epoch, Incarnation, Instant, Layer, MirrorId, NodeId, VecMap, View};
 use sld::blocks::allocator::{Allocator, Outcome, Question, RegionId};
-use sld::tokens::holder::{Event, WaiterId};
+use sld::tokens::holder::{Event, TurnTimes, WaiterId};
 use sld::tokens::message::Envelope;
 use sld::tokens::{Step, Tokens};
 use sld::{Mode, ObjectId, Use};
@@ -57,7 +58,7 @@ struct Node {
     /// Revokes whose flush is in progress: (object, generation).
     revokes: Vec<(ObjectId, u64)>,
     /// Turns whose timers have not fired yet.
-    turns: Vec<ObjectId>,
+    turns: Vec<(ObjectId, Instant)>,
     loads: Vec<(RegionId, u64, Option<Vec<u64>>)>,
     /// Whether the node was declared dead. Then nothing that it holds counts, and nothing that it writes becomes durable.
     fenced: bool,
@@ -93,6 +94,7 @@ impl World {
     fn new(seed: u64, count: u32) -> World {
         let mut config = test_config(count, 1, REGIONS * mirror::REGION_BLOCKS);
         config.epoch = Epoch(1);
+        config.level = if seed.is_multiple_of(5) { Level::SNAPSHOTS } else { Level::OWN };
         let mut w = World {
             rng: Rng::new(seed),
             now: 1,
@@ -122,7 +124,8 @@ impl World {
 
     fn node(id: NodeId) -> Node {
         let mut tokens = Tokens::new(id, 3);
-        tokens.holder.take_turns();
+        // Each step of this world takes 20 ms.
+        tokens.holder.take_turns(TurnTimes::default().slowed(1000));
         Node {
             tokens,
             turns: Vec::new(),
@@ -192,7 +195,7 @@ impl World {
                         }
                     }
                     Event::Carried { .. } => unreachable!("this world has no blocks"),
-                    Event::Turn { object } => node.turns.push(object),
+                    Event::Turn { object, until } => node.turns.push((object, until)),
                     Event::Asking { object } => {
                         let ObjectId::Inode(p) = object else { unreachable!() };
                         if node.allocator.asked(BlockNo::unpack(p), Question::Local) {
@@ -368,6 +371,7 @@ impl World {
         self.values += 1;
         let mut o = Outcome::default();
         let node = self.nodes.get_mut(&id).unwrap();
+        node.tokens.holder.writes(inode(b), true);
         node.dirty.insert(b, Some(self.values));
         node.allocator.wrote(b, &mut o);
         self.truth.insert(b, self.values);
@@ -464,8 +468,8 @@ impl World {
         let ids = self.up();
         let id = *self.rng.pick(&ids).unwrap();
         let node = self.nodes.get_mut(&id).unwrap();
-        if let Some(object) = node.turns.pop() {
-            return self.step(id, |t, now, step| t.with(now, step, |h, out| h.end_turn(object, out)));
+        if let Some((object, until)) = node.turns.pop() {
+            return self.step(id, |t, now, step| t.with(now, step, |h, out| h.check_turn(object, until, out)));
         }
         if node.fenced || node.revokes.is_empty() {
             return;
@@ -736,7 +740,7 @@ fn tokens_stay_exclusive_without_starvation() {
 #[test]
 fn tokens_stay_exclusive_when_nodes_die() {
     let (mut served, mut epochs, mut created, mut kept) = (0, 0, 0, 0);
-    for seed in seeds(1000, 25) {
+    for seed in seeds(1000, 45) {
         print!("seed {seed} ");
         let mut w = World::new(seed, 2 + (seed % 3) as u32);
         w.run(2500, true);

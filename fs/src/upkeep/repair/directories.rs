@@ -184,7 +184,7 @@ impl FileSystem {
                 return Ok(false);
             }
             let Some(resolved) = work.resolve(dir, name, Mode::Shared).await? else {
-                locks.need(work.needs);
+                locks.retry(work);
                 continue;
             };
             if resolved.winner().is_some() {

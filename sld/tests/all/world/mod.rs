@@ -5,9 +5,9 @@
 pub(crate) mod fake;
 
 use bytes::Bytes;
-use cluster::config::{Applied, Command, MemberState};
+use cluster::config::{Applied, Command, Level, MemberState};
 use cluster::testing::{FixedCluster, FixedGroup, SimNet, test_config};
-use cluster::{BLOCK_SIZE, BlockNo, Cluster, FsId, Layer, NodeId};
+use cluster::{BLOCK_SIZE, BlockNo, Cluster, Config, FsId, Layer, NodeId};
 use fake::{FakeMirrors, FakeStore};
 use parking_lot::Mutex;
 use sld::{
@@ -77,7 +77,7 @@ impl World {
 
     pub(crate) async fn with(count: u32, blocks: u32, seed: u64, options: Options) -> World {
         let net = SimNet::new(seed);
-        let group = FixedGroup::new(&net, test_config(count, 2.min(count), blocks));
+        let group = FixedGroup::new(&net, Config { level: Level::OWN, ..test_config(count, 2.min(count), blocks) });
         group.set_auto(&[Layer::Mirror, Layer::Fs]);
         let store = FakeStore::new(count, blocks, seed, 2000);
         let mut world = World { net, group, store, nodes: Vec::new(), options };

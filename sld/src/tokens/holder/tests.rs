@@ -1,0 +1,132 @@
+use super::*;
+use cluster::{Epoch, Incarnation};
+
+#[test]
+fn wanted_inodes_are_never_forgotten() {
+    let (master, wanted, other) = (NodeId(1), ObjectId::Inode(7), ObjectId::Inode(8));
+    let membership = Membership { epoch: Epoch(1), up: [(master, Incarnation(1))].into() };
+    let (mut holder, mut history, mut out) = (Holder::new(10), History::default(), Out::default());
+    history.push(membership.clone());
+    holder.epoch(&membership, &history, &mut out);
+    holder.reassert(&mut out);
+    holder.ask_ahead(&[(wanted, Mode::Shared)], &mut out);
+    out = Out::default();
+    for object in [wanted, other] {
+        holder.receive(master, Msg::Forgotten { object }, &mut out);
+    }
+    assert_eq!(out.events, [Event::Forgotten { object: other }]);
+}
+
+#[test]
+fn tokens_asked_ahead_need_no_wait() {
+    let master = NodeId(1);
+    let wants: Vec<_> = (7..9).map(|index| (ObjectId::Inode(index), Mode::Shared)).collect();
+    let membership = Membership { epoch: Epoch(1), up: [(master, Incarnation(1))].into() };
+    let mut history = History::default();
+    history.push(membership.clone());
+    let (mut holder, mut out) = (Holder::new(10), Out::default());
+    holder.epoch(&membership, &history, &mut out);
+    holder.reassert(&mut out);
+    out = Out::default();
+    holder.ask_ahead(&wants, &mut out);
+    holder.ask_ahead(&wants, &mut out);
+    assert_eq!(out.sends.len(), 2, "one request for each");
+    for (object, mode) in &wants {
+        let grant = Msg::Grant { object: *object, mode: *mode, seq: 1, open_elsewhere: false, busy: Vec::new() };
+        holder.receive(master, grant, &mut out);
+        holder.check_invariants();
+    }
+    assert!(holder.try_acquire(&wants) && out.events.is_empty());
+    // The holder releases an idle token as soon as another node wants it.
+    wants.iter().for_each(|(object, mode)| holder.done(0, *object, *mode, &mut out));
+    holder.receive(master, Msg::Revoke { object: wants[0].0, seq: 1, keep: None }, &mut out);
+    assert_eq!(out.events, [Event::Revoke { object: wants[0].0, keep: None, generation: 0 }]);
+}
+
+#[test]
+fn a_stricter_revoke_needs_a_second_flush() {
+    let (object, master) = (ObjectId::Task(1, 1), NodeId(1));
+    let mut holder = Holder::new(10);
+    let mut history = History::default();
+    let mut enter = |holder: &mut Holder, epoch| {
+        let membership = Membership { epoch: Epoch(epoch), up: [(master, Incarnation(epoch))].into() };
+        history.push(membership.clone());
+        let mut out = Out::default();
+        holder.epoch(&membership, &history, &mut out);
+        holder.reassert(&mut out);
+    };
+    let receive = |holder: &mut Holder, msg| {
+        let mut out = Out::default();
+        holder.receive(master, msg, &mut out);
+        holder.check_invariants();
+        out.events
+    };
+    enter(&mut holder, 1);
+    let grant = Msg::Grant { object, mode: Mode::Exclusive, seq: 7, open_elsewhere: false, busy: Vec::new() };
+    assert_eq!(receive(&mut holder, grant), []);
+    let event = |keep| [Event::Revoke { object, keep, generation: 0 }];
+    let shared = Some(Mode::Shared);
+    assert_eq!(receive(&mut holder, Msg::Revoke { object, seq: 7, keep: shared }), event(shared));
+    enter(&mut holder, 2);
+    assert_eq!(receive(&mut holder, Msg::Revoke { object, seq: 7, keep: None }), [], "the shell is still flushing");
+    let mut out = Out::default();
+    holder.flushed(0, object, Vec::new(), &mut out);
+    assert!(out.events == event(None) && out.sends.is_empty(), "{out:?}");
+    holder.flushed(0, object, Vec::new(), &mut out);
+    let released = |msg: &Msg| matches!(msg, Msg::Release { seq: 7, keep: None, .. });
+    assert!(out.sends.len() == 1 && released(&out.sends[0].1) && holder.held(object).is_none(), "{out:?}");
+}
+
+const MASTER: NodeId = NodeId(1);
+const FILE: ObjectId = ObjectId::Inode(7);
+
+/// A holder whose first operation has just got its token, and has ended.
+fn after_first_use(mode: Mode) -> Holder {
+    let membership = Membership { epoch: Epoch(1), up: [(MASTER, Incarnation(1))].into() };
+    let (mut holder, mut history, mut out) = (Holder::new(10), History::default(), Out::default());
+    history.push(membership.clone());
+    holder.epoch(&membership, &history, &mut out);
+    holder.reassert(&mut out);
+    holder.take_turns(TurnTimes::default());
+    holder.set_level(Level::SHARING);
+    holder.wait(FILE, mode, &mut out);
+    holder.receive(MASTER, Msg::Grant { object: FILE, mode, seq: 1, open_elsewhere: false, busy: Vec::new() }, &mut out);
+    holder.writes(FILE, true);
+    holder.done(0, FILE, mode, &mut out);
+    holder
+}
+
+/// Counts the operations that a node runs after these messages, one in 0.1 ms.
+fn operations_in_turn(mode: Mode, messages: &[Msg]) -> usize {
+    let (mut holder, mut out) = (after_first_use(mode), Out::default());
+    messages.iter().for_each(|msg| holder.receive(MASTER, msg.clone(), &mut out));
+    let runs = |tenths: &u64| {
+        holder.pass_time(Instant(tenths * 100_000));
+        holder.try_acquire(&[(FILE, mode)]).then(|| holder.done(0, FILE, mode, &mut out)).is_some()
+    };
+    (1..1000).take_while(runs).count()
+}
+
+#[test]
+fn busy_turns_end_sooner_for_a_reader() {
+    let (revoke, reader) = (Msg::Revoke { object: FILE, seq: 1, keep: None }, Msg::ReaderWaits { object: FILE, seq: 1 });
+    assert_eq!(operations_in_turn(Mode::Shared, std::slice::from_ref(&revoke)), 80);
+    assert_eq!(operations_in_turn(Mode::Exclusive, std::slice::from_ref(&revoke)), 80);
+    assert_eq!(operations_in_turn(Mode::Exclusive, &[revoke, reader]), 20);
+}
+
+#[test]
+fn only_readers_get_a_changed_token_whole() {
+    for (has_reader, keep) in [(true, None), (false, Some(Mode::Shared))] {
+        let (mut holder, mut out) = (after_first_use(Mode::Exclusive), Out::default());
+        if has_reader {
+            holder.receive(MASTER, Msg::ReaderWaits { object: FILE, seq: 1 }, &mut out);
+        }
+        holder.receive(MASTER, Msg::Revoke { object: FILE, seq: 1, keep: Some(Mode::Shared) }, &mut out);
+        let until = Instant(200_000);
+        holder.check_turn(FILE, until, &mut out);
+        assert_eq!(out.events, [Event::Turn { object: FILE, until }, Event::Revoke { object: FILE, keep, generation: 0 }]);
+        holder.flushed(0, FILE, Vec::new(), &mut out);
+        assert_eq!((matches!(out.sends[..], [(_, Msg::Yield { .. })]), holder.held(FILE)), (has_reader, keep));
+    }
+}
