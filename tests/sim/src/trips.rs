@@ -1,11 +1,16 @@
 //! Counts the round trips in series, the flushes and the reads of everyday jobs. The network is so slow that nothing else takes time.
 
+mod flat_out;
+mod in_turns;
+mod kernel;
+
 use super::in_virtual_time;
 use super::world::{World, WorldOptions};
 use cluster::testing::Rng;
 use fs::ops::data::{At, Payload};
 use fs::ops::{Caller, Detail, NewNode};
 use fs::{FileKind, FileSystem, Ino};
+use mirror::testing::DiskOptions;
 use sld::locks::{LockKind, LockRange, LockSpace, LockTarget, Wait};
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,15 +32,33 @@ struct Cost {
 }
 
 fn with_cluster(test: impl AsyncFnOnce(&World, [Fs; 3]) -> fs::Result<()>) {
+    with_slowed_cluster(1, DiskOptions::default(), test);
+}
+
+/// The turns take `slowdown` times as long as usual.
+fn with_slowed_cluster(slowdown: u32, disk: DiskOptions, test: impl AsyncFnOnce(&World, [Fs; 3]) -> fs::Result<()>) {
     let ran = in_virtual_time(async {
+        let usual = WorldOptions::new(1, 3);
         let options =
-            WorldOptions { pooled: true, regions: None, has_defaults: true, disk_blocks: 1 << 20, ..WorldOptions::new(1, 3) };
+            WorldOptions { pooled: true, regions: None, has_defaults: true, slowdown, disk, disk_blocks: 1 << 20, ..usual };
         let world = World::new(&options).await?;
         let one_way = ROUND_TRIP.as_micros() as u64 / 2;
         world.net.set_options(|net| (net.delay_us, net.slow_percent) = (one_way..one_way + 1, 0));
         test(&world, [0, 1, 2].map(|node| world.fs(node).expect("a node"))).await.map_err(|error| error.to_string())
     });
     ran.expect("a run");
+}
+
+/// How often a node has had to give up a token, for one other node or for any.
+fn hand_overs(world: &World, taker: Option<usize>) -> u64 {
+    let all = (0..world.len()).filter_map(|node| world.node(node)).flat_map(|node| node.sld().waits());
+    all.filter(|(waiter, ..)| taker.is_none_or(|taker| *waiter == world.id(taker))).map(|(.., times)| times).sum()
+}
+
+/// Disks that need so many microseconds for each read or write, and for each flush.
+fn disks(transfer: u64, flush: u64) -> DiskOptions {
+    let exactly = |time| time..time + 1;
+    DiskOptions { read_us: exactly(transfer), write_us: exactly(transfer), flush_us: exactly(flush), ..DiskOptions::default() }
 }
 
 async fn cost(world: &World, steps: u32, job: impl Future<Output = fs::Result<()>>) -> fs::Result<Cost> {

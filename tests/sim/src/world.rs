@@ -56,6 +56,8 @@ pub struct WorldOptions {
     pub regions: Option<u64>,
     /// Whether the nodes have the default cache and the automatic collector.
     pub has_defaults: bool,
+    /// The factor by which turns and other short waits for tokens are longer, to match a slow network.
+    pub slowdown: u32,
     /// The feature level of the first node's program, until that node restarts.
     pub level: Level,
 }
@@ -77,6 +79,7 @@ impl WorldOptions {
             // This leaves room for the copies of a leaving node.
             regions: Some(nodes as u64 + 1),
             has_defaults: false,
+            slowdown: 1,
             level: Level::OWN,
         }
     }
@@ -120,6 +123,7 @@ pub struct World {
     pub(super) planted: Option<Planted>,
     pub(super) taps: Arc<Mutex<Taps>>,
     has_defaults: bool,
+    slowdown: u32,
     disk_blocks: u64,
     disk: DiskOptions,
     /// Whether any command could have moved copies.
@@ -155,6 +159,7 @@ impl World {
             planted: options.planted,
             taps: Arc::default(),
             has_defaults: options.has_defaults,
+            slowdown: options.slowdown,
             disk_blocks: options.disk_blocks,
             disk: options.disk.clone(),
             has_moved: false,
@@ -249,6 +254,7 @@ impl World {
             planted,
             taps: self.taps.clone(),
             has_defaults,
+            slowdown: self.slowdown,
             bequest: std::mem::take(bequest),
         };
         process.stack = Some(Stack::start(options).await.map_err(|e| format!("n{}: {e}", node + 1))?);

@@ -5,24 +5,29 @@
 //! - An operation with exclusive access to the object is the only one on any living node.
 //! - The tokens that the nodes hold do not contradict each other.
 //! - The invariants of the cores hold.
-//! - When no event is pending, no node waits.
+//! - When no event is pending, no node waits. So each request is granted, even if nodes take turns.
 
 use super::hash_text;
+use cluster::config::Level;
 use cluster::testing::test_config;
 use cluster::{Config, Epoch, Instant, Layer, NodeId, VecMap, VecSet, View};
-use sld::tokens::holder::{Event, WaiterId};
-use sld::tokens::message::Envelope;
+use sld::tokens::holder::{Event, TurnTimes, WaiterId};
+use sld::tokens::message::{Envelope, Msg};
 use sld::tokens::{Step, Tokens};
 use sld::{Mode, ObjectId};
 use stateright::{Model, Property};
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The object that all nodes want.
-const OBJECT: ObjectId = ObjectId::Rename(1);
-/// The protocol does not depend on time here.
+const OBJECT: ObjectId = ObjectId::Inode(1 << 32 | 1);
+/// The links do not depend on time here. Only the timers of the turns advance a holder's clock.
 const NOW: Instant = Instant(0);
+/// A turn outlasts one pause if a reader waits, and otherwise two.
+const TURNS: TurnTimes = TurnTimes { pause: PAUSE, brief: PAUSE, long: PAUSE.saturating_mul(2) };
+const PAUSE: Duration = Duration::from_nanos(1);
 
 /// The limits of a check.
 #[derive(Clone, Copy, Debug)]
@@ -35,6 +40,14 @@ struct TokenModel {
     breaks: u8,
     /// Number of nodes that die.
     deaths: u8,
+    /// The times of the turns.
+    turns: TurnTimes,
+    /// Whether each node prefetches the token once.
+    prefetches: bool,
+    /// Whether the cluster reaches `Level::SHARING` only during the run.
+    is_upgrading: bool,
+    /// A planted bug: the timer of a turn never fires.
+    endless_turns: bool,
     /// A planted bug: a holder gives up a token before it has flushed, and while an operation still uses it.
     early_release: bool,
 }
@@ -47,8 +60,11 @@ struct Node {
     using: Option<Mode>,
     /// Revokes whose flush has not finished.
     flushing: VecDeque<(ObjectId, u64)>,
-    /// The epoch and recovered layer that the node has seen.
-    seen: (Epoch, Layer),
+    /// The ends of turns whose timers run.
+    timers: VecDeque<Instant>,
+    may_prefetch: bool,
+    /// The epoch, the recovered layer and the level that the node has seen.
+    seen: (Epoch, Layer, Level),
 }
 
 /// The state of all nodes and of the messages in flight.
@@ -64,13 +80,24 @@ struct State {
     breaks: u8,
     deaths: u8,
     granted: u8,
+    /// Whether a node has sent `Yield`.
+    has_yielded: bool,
+    /// Whether an operation has begun in a turn, while a master waited for the token.
+    has_overtaken: bool,
+}
+
+impl State {
+    fn newest(&self) -> (Epoch, Layer, Level) {
+        (self.config.epoch, self.recovered, self.config.level)
+    }
 }
 
 /// Two states are equal if their debug output is equal, because the cores print their whole state.
 impl Hash for State {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        let State { nodes, wires, broken, config, recovered, finished, breaks, deaths, granted } = self;
-        let rest = (broken, recovered, finished, breaks, deaths, granted);
+        let State { nodes, wires, broken, config, recovered, finished, breaks, deaths, granted, has_yielded, has_overtaken } =
+            self;
+        let rest = (broken, recovered, finished, breaks, deaths, granted, has_yielded, has_overtaken, config.level);
         hash_text(state, format_args!("{nodes:?}{wires:?}{}{rest:?}", config.epoch));
     }
 }
@@ -86,7 +113,10 @@ impl PartialEq for State {
 #[allow(missing_docs)]
 enum Action {
     Want(NodeId, bool),
+    Prefetch(NodeId),
     Done(NodeId),
+    Timer(NodeId),
+    Upgrade,
     Flushed(NodeId),
     Deliver(NodeId, NodeId),
     Break(NodeId, NodeId),
@@ -111,10 +141,12 @@ impl TokenModel {
                         {
                             node.waiting = None;
                             node.using = Some(mode);
+                            node.tokens.holder.writes(OBJECT, true);
                             state.granted = state.granted.saturating_add(1).min(9);
                         }
                     }
                     Event::Revoke { object, generation, .. } => node.flushing.push_back((object, generation)),
+                    Event::Turn { until, .. } if !self.endless_turns => node.timers.push_back(until),
                     Event::Unknown { object, seq, keep } => {
                         node.tokens.with(NOW, &mut step, |h, out| h.answer(object, seq, keep, out));
                     }
@@ -128,6 +160,7 @@ impl TokenModel {
             node.flushing.clear();
         }
         for (to, envelope) in step.envelopes {
+            state.has_yielded |= envelope.messages.iter().any(|msg| matches!(msg, Msg::Yield { .. }));
             if state.config.nodes.get(&to).is_some_and(|n| n.up) {
                 state.wires.entry((id, to)).or_default().push_back(envelope);
             }
@@ -136,7 +169,7 @@ impl TokenModel {
             state.finished.insert(id);
         }
         let epoch = state.config.epoch;
-        if state.recovered < Layer::Mirror && state.nodes.values().all(|n| n.seen >= (epoch, Layer::Cluster)) {
+        if state.recovered < Layer::Mirror && state.nodes.values().all(|n| n.seen >= (epoch, Layer::Cluster, Level::FIRST)) {
             state.recovered = Layer::Mirror;
         }
         if state.recovered == Layer::Mirror && state.nodes.keys().all(|n| state.finished.contains(n)) {
@@ -146,7 +179,7 @@ impl TokenModel {
 
     fn see(&self, state: &mut State, id: NodeId) {
         let view = View { me: id, config: state.config.clone(), recovered: state.recovered, member: true };
-        let seen = (state.config.epoch, state.recovered);
+        let seen = state.newest();
         self.act(state, id, |node, step| {
             node.seen = seen;
             node.tokens.view(NOW, &view, step);
@@ -159,15 +192,20 @@ impl Model for TokenModel {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        let config = Arc::new(test_config(self.nodes, 2.min(self.nodes), mirror::REGION_BLOCKS));
+        let level = if self.is_upgrading { Level::HOLDS } else { Level::SHARING };
+        let config = Arc::new(Config { level, ..test_config(self.nodes, 2.min(self.nodes), mirror::REGION_BLOCKS) });
         let nodes = config.nodes.keys().map(|id| {
+            let mut tokens = Tokens::new(*id, 8);
+            tokens.holder.take_turns(self.turns);
             let node = Node {
-                tokens: Tokens::new(*id, 8),
+                tokens,
                 left: self.operations,
                 waiting: None,
                 using: None,
                 flushing: VecDeque::new(),
-                seen: (Epoch(0), Layer::None),
+                timers: VecDeque::new(),
+                may_prefetch: self.prefetches,
+                seen: (Epoch(0), Layer::None, level),
             };
             (*id, node)
         });
@@ -181,6 +219,8 @@ impl Model for TokenModel {
             breaks: self.breaks,
             deaths: self.deaths,
             granted: 0,
+            has_yielded: false,
+            has_overtaken: false,
         };
         // The first epoch recovers in a single order, because only the later events matter.
         for _ in 0..20 {
@@ -200,7 +240,10 @@ impl Model for TokenModel {
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
+        actions.extend((state.config.level < Level::SHARING).then_some(Action::Upgrade));
         for (id, node) in &state.nodes {
+            actions.extend(node.may_prefetch.then_some(Action::Prefetch(*id)));
+            actions.extend(node.timers.front().map(|_| Action::Timer(*id)));
             if node.waiting.is_none() && node.using.is_none() && node.left > 0 {
                 actions.push(Action::Want(*id, true));
                 actions.push(Action::Want(*id, false));
@@ -211,7 +254,7 @@ impl Model for TokenModel {
             if !node.flushing.is_empty() {
                 actions.push(Action::Flushed(*id));
             }
-            if node.seen != (state.config.epoch, state.recovered) {
+            if node.seen != state.newest() {
                 actions.push(Action::See(*id));
             }
             if state.deaths > 0 && state.nodes.len() > 1 {
@@ -236,12 +279,23 @@ impl Model for TokenModel {
         match action {
             Action::Want(id, alone) => {
                 let mode = if alone { Mode::Exclusive } else { Mode::Shared };
+                let was_wanted = state.nodes[&id].tokens.holder.is_wanted(OBJECT);
                 self.act(&mut state, id, |node, step| {
                     node.left -= 1;
                     let waiter = node.tokens.with(NOW, step, |h, out| h.wait(OBJECT, mode, out));
                     node.waiting = Some((waiter, mode));
                 });
+                state.has_overtaken |= was_wanted && state.nodes[&id].using.is_some();
             }
+            Action::Prefetch(id) => self.act(&mut state, id, |node, step| {
+                node.may_prefetch = false;
+                node.tokens.with(NOW, step, |h, out| h.ask_ahead(&[(OBJECT, Mode::Shared)], out));
+            }),
+            Action::Timer(id) => self.act(&mut state, id, |node, step| {
+                let Some(until) = node.timers.pop_front() else { return };
+                node.tokens.with(NOW, step, |h, out| h.check_turn(OBJECT, until, out));
+            }),
+            Action::Upgrade => Arc::make_mut(&mut state.config).level = Level::SHARING,
             Action::Done(id) => self.act(&mut state, id, |node, step| {
                 let Some(mode) = node.using.take() else { return };
                 let generation = node.tokens.holder.generation();
@@ -311,11 +365,21 @@ impl Model for TokenModel {
                 state.nodes.values().for_each(|n| n.tokens.check_invariants());
                 true
             }),
-            Property::always("no node waits forever", |model, state: &State| {
+            Property::always("each request is granted", |model, state: &State| {
                 let mut actions = Vec::new();
                 model.actions(state, &mut actions);
-                let quiet = !actions.iter().any(|a| !matches!(a, Action::Want(..) | Action::Die(_) | Action::Break(..)));
+                let is_optional = |action: &Action| {
+                    matches!(
+                        action,
+                        Action::Want(..) | Action::Prefetch(_) | Action::Upgrade | Action::Die(_) | Action::Break(..)
+                    )
+                };
+                let quiet = actions.iter().all(is_optional);
                 !quiet || state.nodes.values().all(|n| n.waiting.is_none())
+            }),
+            Property::sometimes("a changed token moves whole", |_, state: &State| state.has_yielded),
+            Property::sometimes("a turn serves a further operation", |model, state: &State| {
+                state.has_overtaken || model.turns == TurnTimes::NONE || model.operations < 2
             }),
             Property::sometimes("operations of all nodes are served", |model, state: &State| {
                 u32::from(state.granted) >= model.nodes
@@ -327,7 +391,7 @@ impl Model for TokenModel {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stateright::Checker;
+    use stateright::{Checker, HasDiscoveries};
 
     fn check(model: TokenModel) -> usize {
         let checker = model.checker().threads(2).spawn_bfs().join();
@@ -335,7 +399,22 @@ mod tests {
         checker.unique_state_count()
     }
 
-    const MODEL: TokenModel = TokenModel { nodes: 2, operations: 2, breaks: 0, deaths: 0, early_release: false };
+    fn finds(model: TokenModel, property: &'static str) -> bool {
+        let checker = model.checker().finish_when(HasDiscoveries::AnyOf([property].into())).spawn_bfs().join();
+        checker.discovery(property).is_some()
+    }
+
+    const MODEL: TokenModel = TokenModel {
+        nodes: 2,
+        operations: 2,
+        breaks: 0,
+        deaths: 0,
+        turns: TURNS,
+        prefetches: false,
+        is_upgrading: false,
+        endless_turns: false,
+        early_release: false,
+    };
 
     #[test]
     fn two_nodes_compete_for_one_object() {
@@ -345,11 +424,33 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "takes a while"]
-    fn tokens_survive_a_broken_session() {
-        let states = check(TokenModel { breaks: 1, ..MODEL });
+    fn the_level_can_rise_at_any_moment() {
+        let states = check(TokenModel { operations: 1, prefetches: true, is_upgrading: true, ..MODEL });
         eprintln!("{states} states");
         assert!(states > 1_000);
+    }
+
+    #[test]
+    fn three_nodes_take_turns() {
+        let states = check(TokenModel { nodes: 3, operations: 1, ..MODEL });
+        eprintln!("{states} states");
+        assert!(states > 1_000);
+    }
+
+    #[test]
+    #[ignore = "takes a while"]
+    fn tokens_survive_a_broken_session() {
+        let states = check(TokenModel { breaks: 1, turns: TurnTimes::NONE, ..MODEL });
+        eprintln!("{states} states");
+        assert!(states > 1_000);
+    }
+
+    #[test]
+    #[ignore = "long: has many states"]
+    fn turns_survive_a_broken_session() {
+        let states = check(TokenModel { breaks: 1, ..MODEL });
+        eprintln!("{states} states");
+        assert!(states > 10_000);
     }
 
     #[test]
@@ -361,8 +462,12 @@ mod tests {
     }
 
     #[test]
+    fn the_checker_finds_endless_turns() {
+        assert!(finds(TokenModel { endless_turns: true, ..MODEL }, "each request is granted"));
+    }
+
+    #[test]
     fn the_checker_finds_tokens_given_up_early() {
-        let checker = TokenModel { early_release: true, ..MODEL }.checker().threads(2).spawn_bfs().join();
-        assert!(checker.discovery("an exclusive operation runs alone").is_some());
+        assert!(finds(TokenModel { early_release: true, ..MODEL }, "an exclusive operation runs alone"));
     }
 }

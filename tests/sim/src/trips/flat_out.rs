@@ -1,0 +1,173 @@
+//! Times the calls of nodes that work flat out on the same files, at a round trip of 1 ms.
+//!
+//! The simulator's timers have steps of 1 ms. So the network, the disks, the kernels and the turns are all slower by one factor.
+
+use super::kernel::Kernel;
+use super::{ROUND_TRIP, World, disks, hand_overs, with_slowed_cluster};
+use fs::ops::NewNode;
+use fs::ops::data::At;
+use std::cell::RefCell;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// One millisecond takes this many in the simulator.
+const SLOWDOWN: u32 = ROUND_TRIP.as_millis() as u32;
+const MILLISECOND: Duration = ROUND_TRIP;
+/// The time of each job.
+const JOB_MS: u32 = 300;
+const CALL_MS_MAX: f64 = 100.0;
+
+/// The milliseconds that some calls have taken.
+#[derive(Default)]
+struct Times(RefCell<Vec<f64>>);
+
+impl Times {
+    async fn of<T>(&self, call: impl Future<Output = fs::Result<T>>) -> fs::Result<T> {
+        let began = Instant::now();
+        let result = call.await;
+        let (took, mut all) = (began.elapsed().div_duration_f64(MILLISECOND), self.0.borrow_mut());
+        let place = all.partition_point(|other| *other < took);
+        all.insert(place, took);
+        result
+    }
+
+    fn count(&self) -> usize {
+        self.0.borrow().len()
+    }
+
+    fn median(&self) -> f64 {
+        self.0.borrow()[self.count() / 2]
+    }
+
+    fn per_second(&self) -> usize {
+        self.count() * 1000 / JOB_MS as usize
+    }
+
+    #[track_caller]
+    fn assert_no_stall(&self, call: &str) {
+        let longest = self.0.borrow()[self.count() - 1];
+        println!("{call}: {} a second, median {:.1} ms, longest {longest:.1} ms", self.per_second(), self.median());
+        assert!(longest <= CALL_MS_MAX, "{call} has taken {longest} ms");
+    }
+}
+
+/// Repeats a step for the time of a job.
+async fn repeat(step: impl AsyncFn(usize) -> fs::Result<()>) -> fs::Result<()> {
+    let end = Instant::now() + MILLISECOND * JOB_MS;
+    for n in (0..).take_while(|_| Instant::now() < end) {
+        step(n).await?;
+    }
+    Ok(())
+}
+
+/// Runs the programs of the three nodes at the same time.
+async fn on_all(program: impl AsyncFn(usize) -> fs::Result<()>) -> fs::Result<()> {
+    let (first, second, third) = tokio::join!(biased; program(0), program(1), program(2));
+    first.and(second).and(third)
+}
+
+fn with_kernels(test: impl AsyncFnOnce(&World, &[Kernel; 3]) -> fs::Result<()>) {
+    let solid_state = disks(25 * u64::from(SLOWDOWN), 500 * u64::from(SLOWDOWN));
+    with_slowed_cluster(SLOWDOWN, solid_state, async |world, nodes| {
+        nodes.iter().for_each(|fs| fs.keep_replaced());
+        let kernels = nodes.map(|fs| Kernel { fs, delay: Duration::from_micros(25) * SLOWDOWN });
+        kernels[0].make("top", NewNode::Directory).await?;
+        test(world, &kernels).await
+    });
+}
+
+async fn save(kernel: &Kernel, draft: &str, path: &str, length: usize) -> fs::Result<()> {
+    kernel.put(draft, length).await?;
+    kernel.rename(draft, path).await
+}
+
+#[test]
+fn uploads_do_not_stall_a_listing() {
+    with_kernels(async |_, kernels| {
+        for old in 0..200 {
+            kernels[old % 2].put(&format!("top/{}.{}", old % 2, old / 2), if old < 20 { 16 << 10 } else { 0 }).await?;
+        }
+        let [uploads, removals, listings, stats] = <[Times; 4]>::default();
+        let upload = async |node: usize, n: usize| {
+            let (draft, path) = (format!("top/.part{node}"), format!("top/{node}.{}", n + 100));
+            uploads.of(save(&kernels[node], &draft, &path, 16 << 10)).await?;
+            removals.of(kernels[node].unlink(&format!("top/{node}.{n}"))).await
+        };
+        let watch = async |_| {
+            // After this pause, the writers have the token.
+            sleep(MILLISECOND * 5).await;
+            let names = listings.of(kernels[2].list("top")).await?;
+            let newest = names.iter().max_by_key(|name| name[2..].parse::<usize>().ok()).expect("a name");
+            stats.of(kernels[2].stat(&format!("top/{newest}"))).await.map(drop)
+        };
+        on_all(async |node| if node < 2 { repeat(async |n| upload(node, n).await).await } else { repeat(&watch).await }).await?;
+        for (call, times) in [("an upload", &uploads), ("a removal", &removals), ("a listing", &listings), ("a stat", &stats)] {
+            times.assert_no_stall(call);
+        }
+        assert!(listings.median() <= 35.0 && uploads.per_second() >= 200);
+        Ok(())
+    });
+}
+
+#[test]
+fn replacing_a_file_starves_no_call() {
+    with_kernels(async |world, kernels| {
+        kernels[0].put("top/state", 1024).await?;
+        let [saves, reads] = <[Times; 2]>::default();
+        let replace = async |node: usize| saves.of(save(&kernels[node], &format!("top/.state{node}"), "top/state", 1024)).await;
+        let read = async |_| {
+            let before = hand_overs(world, Some(2));
+            let file = reads.of(kernels[2].open("top/state")).await?;
+            let waits = hand_overs(world, Some(2)) - before;
+            assert!(waits <= 6, "an open has waited for a token {waits} times");
+            reads.of(kernels[2].read(file, 0, 1024)).await.map(|()| kernels[2].close(file))
+        };
+        on_all(async |node| if node < 2 { repeat(async |_| replace(node).await).await } else { repeat(&read).await }).await?;
+        saves.assert_no_stall("a save");
+        reads.assert_no_stall("an open or a read");
+        Ok(())
+    });
+}
+
+#[test]
+fn appends_do_not_stall_a_follower() {
+    with_kernels(async |_, kernels| {
+        let log = kernels[0].put("top/log", 0).await?;
+        let [appends, tails] = <[Times; 2]>::default();
+        let tail = async |_| {
+            sleep(MILLISECOND * 20).await;
+            tails.of(kernels[2].get("top/log")).await
+        };
+        let append = async |node: usize| appends.of(kernels[node].write(log, At::End, 200)).await;
+        on_all(async |node| if node < 2 { repeat(async |_| append(node).await).await } else { repeat(&tail).await }).await?;
+        appends.assert_no_stall("an append");
+        tails.assert_no_stall("a tail");
+        Ok(())
+    });
+}
+
+/// As in mdtest, all nodes create files. Each then looks at one neighbour's files, and removes the other's.
+#[test]
+fn writers_share_a_directory_evenly() {
+    with_kernels(async |_, kernels| {
+        let ([stats, removals], creates) = (<[Times; 2]>::default(), <[Times; 3]>::default());
+        let create = async |node: usize, n| creates[node].of(kernels[node].put(&format!("top/{node}.{n}"), 0)).await.map(drop);
+        on_all(async |node| repeat(async |n| create(node, n).await).await).await?;
+        let some_of = |node: usize| (0..30).map(move |n| format!("top/{}.{n}", node % 3));
+        on_all(async |node| {
+            for path in some_of(node + 1) {
+                stats.of(kernels[node].stat(&path)).await?;
+            }
+            for path in some_of(node + 2) {
+                removals.of(kernels[node].unlink(&path)).await?;
+            }
+            Ok(())
+        })
+        .await?;
+        creates.iter().for_each(|times| times.assert_no_stall("a create"));
+        stats.assert_no_stall("a stat");
+        removals.assert_no_stall("a removal");
+        assert!(creates.iter().all(|times| times.per_second() >= 800));
+        Ok(())
+    });
+}
