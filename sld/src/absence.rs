@@ -15,7 +15,7 @@ use cluster::{Epoch, NodeId};
 use mirror::Completion;
 use serde::{Deserialize, Serialize};
 
-/// A bug in the rule for returns. The simulator plants it, and must find it.
+/// A bug in a rule of the shared disk. The simulator plants it, and must find it.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Planted {
@@ -27,6 +27,8 @@ pub enum Planted {
     FreeReads,
     /// A snapshot costs the node nothing.
     IgnoresCuts,
+    /// A holder does not report the data that it has overwritten, so other nodes wake old blocks.
+    HidesOverwrites,
 }
 
 /// The question of a node that returns.

@@ -84,7 +84,7 @@ pub enum DiskError {
 }
 
 /// A run of blocks, all in one mirror.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Extent {
     /// The first block.
     pub start: BlockNo,
@@ -586,8 +586,8 @@ pub trait Disk: Any + Send + Sync {
         Box::pin(async move { Ok(true) })
     }
 
-    /// Drops the clean blocks of an object, because they may come from an outdated copy. The caller must hold its token
-    /// exclusively.
+    /// Drops the clean blocks of an object on all nodes, because they may come from an outdated copy. The caller must hold its
+    /// token exclusively.
     fn distrust(&self, _object: ObjectId) {}
 
     /// Gives up the token of an inode that has proved to be freed. No node can allocate its block while one has that token.

@@ -2,6 +2,8 @@
 //!
 //! Invariants:
 //! - A cached block is the newest version that exists anywhere: its object's token is held, and the block is not dirty here.
+//! - The blocks of an object whose token has left may stay *asleep*. No caller sees them, and they are the first to be evicted. An
+//!   object has either sleeping blocks or others, and only `wake` turns the first into the second.
 //! - A block is fetched once, however many callers wait for it. If it was written in the meantime, or its object's token
 //!   was given up, the fetched contents are dropped.
 //!
@@ -34,6 +36,8 @@ const WHOLE_BYTES: usize = BLOCK_SIZE + 32 + ENTRY_BYTES;
 const RECENT_SHARE: usize = 16;
 /// Runs count as a stream from this part of the cache's size on, as an offset in their file.
 const STREAM_SHARE: usize = 16;
+/// The maximum number of objects with sleeping blocks.
+const ASLEEP_MAX: usize = 4096;
 
 /// Identifies one fetch of consecutive blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -79,11 +83,19 @@ pub struct Cache<W> {
     cold_bytes: usize,
     /// The entries of all lists, by object.
     owned: BTreeSet<(ObjectId, BlockNo)>,
+    /// The blocks that were free when they were read. They can change under any object's token, so they never sleep.
+    free: BTreeSet<(ObjectId, BlockNo)>,
+    /// The objects whose blocks sleep, each with the number of its last grant.
+    asleep: LruCache<ObjectId, u64>,
     bytes_max: usize,
     /// The object is part of the key: a fetch under one object's token says nothing about the block under another's.
     fetches: BTreeMap<(BlockNo, ObjectId), Fetch<W>>,
     fetching: usize,
     next: u64,
+}
+
+fn first_of(blocks: &BTreeSet<(ObjectId, BlockNo)>, object: ObjectId) -> Option<BlockNo> {
+    blocks.range((object, BlockNo::unpack(0))..).next().filter(|(owner, _)| *owner == object).map(|(_, block)| *block)
 }
 
 impl<W> Cache<W> {
@@ -99,6 +111,8 @@ impl<W> Cache<W> {
             cold: LruCache::unbounded(),
             cold_bytes: 0,
             owned: BTreeSet::new(),
+            free: BTreeSet::new(),
+            asleep: LruCache::unbounded(),
             bytes_max: bytes_max.max(RECENT_SHARE * WHOLE_BYTES),
             fetches: BTreeMap::new(),
             fetching: 0,
@@ -118,6 +132,9 @@ impl<W> Cache<W> {
 
     /// Returns a block if it is cached.
     pub fn get(&mut self, object: ObjectId, block: BlockNo) -> Option<Block> {
+        if self.is_asleep(object) {
+            return None;
+        }
         if let Some(whole) = self.recent.get(&block) {
             return (whole.object == object).then(|| whole.data.clone());
         }
@@ -148,24 +165,32 @@ impl<W> Cache<W> {
 
     /// A structure without its zeros, if it is cached.
     pub fn packed(&self, object: ObjectId, block: BlockNo) -> Option<Packed> {
-        self.structure_of(block).filter(|owner| *owner == object)?;
+        self.structure_of(block).filter(|owner| *owner == object && !self.is_asleep(object))?;
         let recent = self.recent.peek(&block).map(|whole| Packed::new(&whole.data));
         recent.or_else(|| self.cold.peek(&block).map(|(_, packed)| packed.clone()))
+    }
+
+    /// The cached structures of an object in some extents.
+    pub fn structures_in(&self, object: ObjectId, extents: &[Extent]) -> impl Iterator<Item = BlockNo> {
+        let cached = extents.iter().flat_map(move |blocks| self.owned.range((object, blocks.start)..(object, blocks.end())));
+        cached.map(|(_, block)| *block).filter(|block| self.structure_of(*block).is_some())
     }
 
     /// Whether a block is cached or being fetched.
     pub fn has(&self, object: ObjectId, block: BlockNo) -> bool {
         let owner = self.data.peek(&self.entry_of(block)).map(|entry| entry.object).or_else(|| self.structure_of(block));
-        owner == Some(object) || self.fetch_of(object, block).is_some()
+        owner == Some(object) && !self.is_asleep(object) || self.fetch_of(object, block).is_some()
     }
 
     /// Whether the disks have said that a block holds data of this object.
     pub fn vouches(&self, object: ObjectId, block: BlockNo) -> bool {
         self.data.peek(&self.entry_of(block)).is_some_and(|entry| entry.is_owned && entry.object == object)
+            && !self.is_asleep(object)
     }
 
     /// Caches a block whose tag has this kind, and drops the least recently used ones beyond the limit.
     pub fn insert(&mut self, object: ObjectId, block: BlockNo, kind: Kind, data: &[u8]) {
+        self.drop_asleep(object);
         self.evict(Extent { start: block, len: 1 });
         // The block may outlive its neighbours, and must not keep their common buffer alive.
         let data = Block::copy_from_slice(data);
@@ -195,6 +220,7 @@ impl<W> Cache<W> {
         if extent.len < RUN_MIN || blocks.iter().any(|(tag, _)| tag.kind != Kind::Data) {
             return extent.blocks().zip(blocks).for_each(|(block, (tag, data))| self.insert(object, block, tag.kind, data));
         }
+        self.drop_asleep(object);
         self.evict(extent);
         let unread = (self.is_stream(blocks[0].0) && !self.passed.contains(&start)).then_some(blocks.len());
         let blocks = blocks.iter().map(|(_, data)| data.clone()).collect();
@@ -208,11 +234,18 @@ impl<W> Cache<W> {
         }
         self.data_blocks += entry.blocks.len();
         self.owned.insert((entry.object, start));
+        self.free.extend((!entry.is_owned).then_some((entry.object, start)));
         self.data.put(start, entry);
     }
 
     /// Drops some blocks. The other blocks of their runs stay, as single ones.
     fn evict(&mut self, blocks: Extent) {
+        self.split_runs_at(blocks);
+        blocks.blocks().for_each(|block| self.remove(block));
+    }
+
+    /// Replaces the runs at both ends of an extent by their single blocks outside it.
+    fn split_runs_at(&mut self, blocks: Extent) {
         for edge in [blocks.start, BlockNo::new(blocks.start.mirror, blocks.end().index.saturating_sub(1))] {
             let start = self.entry_of(edge);
             let Some(run) = self.runs.contains_key(&start).then(|| self.pop_data(start)).flatten() else { continue };
@@ -222,7 +255,6 @@ impl<W> Cache<W> {
                 self.put(block, Data { object: run.object, blocks, is_owned: true, unread: None, last: None });
             }
         }
-        blocks.blocks().for_each(|block| self.remove(block));
     }
 
     fn make_room(&mut self) {
@@ -232,6 +264,14 @@ impl<W> Cache<W> {
             let packed = Packed::new(&whole.data);
             self.cold_bytes += packed.bytes() + ENTRY_BYTES;
             self.cold.put(block, (whole.object, packed));
+        }
+        while self.bytes() > self.bytes_max
+            && let Some((&object, _)) = self.asleep.peek_lru()
+        {
+            match first_of(&self.owned, object) {
+                Some(block) => self.remove(block),
+                None => self.drop_asleep(object),
+            }
         }
         while self.bytes() > self.bytes_max {
             let oldest = match self.data_blocks * WHOLE_BYTES > self.bytes_max / 2 {
@@ -253,6 +293,9 @@ impl<W> Cache<W> {
         self.data_blocks -= entry.blocks.len();
         self.runs.remove(&start);
         self.owned.remove(&(entry.object, start));
+        if !entry.is_owned {
+            self.free.remove(&(entry.object, start));
+        }
         Some(entry)
     }
 
@@ -263,10 +306,6 @@ impl<W> Cache<W> {
         {
             self.owned.remove(&(object, block));
         }
-    }
-
-    fn first_of(&self, object: ObjectId) -> Option<BlockNo> {
-        self.owned.range((object, BlockNo::unpack(0))..).next().filter(|(owner, _)| *owner == object).map(|(_, block)| *block)
     }
 
     /// Drops blocks that were written, and their fetches, because both are outdated.
@@ -296,18 +335,68 @@ impl<W> Cache<W> {
 
     /// Whether any block of an object is in memory.
     pub fn has_object(&self, object: ObjectId) -> bool {
-        self.first_of(object).is_some()
+        first_of(&self.owned, object).is_some()
     }
 
     /// Drops the blocks of an object whose token is gone. Also drops the callers that wait for fetches of its blocks.
     pub fn drop_object(&mut self, object: ObjectId) {
-        while let Some(block) = self.first_of(object) {
+        while let Some(block) = first_of(&self.owned, object) {
             self.remove(block);
         }
+        self.asleep.pop(&object);
+        self.drop_fetches(object);
+    }
+
+    fn drop_fetches(&mut self, object: ObjectId) {
         self.fetches.retain(|(_, of), fetch| {
             self.fetching -= if *of == object { fetch.len as usize } else { 0 };
             *of != object
         });
+    }
+
+    fn is_asleep(&self, object: ObjectId) -> bool {
+        !self.asleep.is_empty() && self.asleep.contains(&object)
+    }
+
+    /// Like `drop_object`, but the blocks stay asleep. `grant` is the number of the grant that has ended.
+    pub fn put_asleep(&mut self, object: ObjectId, grant: u64) {
+        self.drop_asleep(object);
+        self.drop_fetches(object);
+        while let Some(block) = first_of(&self.free, object) {
+            self.remove(block);
+        }
+        if self.has_object(object) {
+            self.asleep.put(object, grant);
+        }
+        if let Some((&oldest, _)) = self.asleep.peek_lru().filter(|_| self.asleep.len() > ASLEEP_MAX) {
+            self.drop_object(oldest);
+        }
+    }
+
+    /// Wakes the blocks of an object, except those that have `changed` since a grant. Drops all if they are of another grant.
+    /// Returns the structures among the changed ones.
+    pub fn wake(&mut self, object: ObjectId, since: u64, changed: &[Extent]) -> Vec<BlockNo> {
+        if self.asleep.peek(&object) != Some(&since) {
+            self.drop_asleep(object);
+            return Vec::new();
+        }
+        let structures = self.structures_in(object, changed).collect();
+        for blocks in changed {
+            // An extent can be far longer than the cache.
+            self.split_runs_at(*blocks);
+            while let Some(&(_, block)) = self.owned.range((object, blocks.start)..(object, blocks.end())).next() {
+                self.remove(block);
+            }
+        }
+        self.asleep.pop(&object);
+        structures
+    }
+
+    /// Drops the blocks of an object if they sleep.
+    pub fn drop_asleep(&mut self, object: ObjectId) {
+        if self.is_asleep(object) {
+            self.drop_object(object);
+        }
     }
 
     /// Drops everything.
@@ -324,6 +413,7 @@ impl<W> Cache<W> {
 
     /// Begins a fetch of at most `RUN_MAX` blocks, for which `has` is false. The caller must read them, and call `fetched`.
     pub fn begin(&mut self, object: ObjectId, blocks: Extent) -> FetchId {
+        self.drop_asleep(object);
         self.next += 1;
         let id = FetchId(self.next);
         self.end_fetch((blocks.start, object));
@@ -432,7 +522,7 @@ mod tests {
     proptest! {
         /// Blocks change their owners, their kinds and their lists, in a cache that overflows.
         #[test]
-        fn the_lists_agree_with_a_model(steps in prop::collection::vec((0..12u8, 0..4u32, 0..60u32, 0..BLOCK_SIZE), 0..400)) {
+        fn the_lists_agree_with_a_model(steps in prop::collection::vec((0..13u8, 0..4u32, 0..60u32, 0..BLOCK_SIZE), 0..400)) {
             let (mut cache, mut model) = (Cache::<()>::new(40 * WHOLE_BYTES), BTreeMap::new());
             for (step, object, block, head) in steps {
                 let (object, data, block) = (own(object), sparse(block, head), b(block));
@@ -456,6 +546,14 @@ mod tests {
                         cache.drop_object(object);
                         model.retain(|_, (owner, _)| *owner != object);
                         prop_assert!(!cache.has_object(object));
+                    }
+                    9 => {
+                        let (changed, is_known) = (Extent { start: block, len: 1 + head as u32 % 20 }, head % 8 > 0);
+                        cache.put_asleep(object, 1);
+                        prop_assert!((0..80).all(|i| !cache.has(object, b(i)) && !cache.vouches(object, b(i))));
+                        cache.wake(object, is_known.into(), &[changed]);
+                        let is_outdated = |block: &BlockNo| !is_known || (changed.start..changed.end()).contains(block);
+                        model.retain(|block, (owner, _)| *owner != object || !is_outdated(block));
                     }
                     _ => {
                         let (has, found) = (cache.has(object, block), cache.get(object, block));
@@ -484,6 +582,25 @@ mod tests {
         c.drop_object(o);
         assert!(c.get(o, b(4)).is_none() && c.get(p, b(5)).is_some());
         assert_eq!(c.bytes(), 8 * WHOLE_BYTES);
+    }
+
+    #[test]
+    fn sleeping_blocks_leave_first() {
+        let mut cache: Cache<()> = Cache::new(16 * WHOLE_BYTES);
+        (0..16).for_each(|i| cache.insert(own(i / 8), b(i), Kind::Data, &sparse(i, 9)));
+        cache.put_asleep(own(1), 5);
+        (16..19).for_each(|i| cache.insert(own(2), b(i), Kind::Data, &sparse(i, 9)));
+        cache.wake(own(1), 5, &[]);
+        assert!((0..16).filter(|i| !cache.has(own(i / 8), b(*i))).eq(8..11));
+    }
+
+    #[test]
+    fn new_blocks_never_join_sleeping_ones() {
+        let mut cache = with_tree(1 << 20, 1);
+        cache.put_asleep(own(0), 5);
+        cache.insert(own(0), b(1), Kind::Data, &sparse(1, 9));
+        cache.wake(own(0), 5, &[]);
+        assert_eq!([0, 1].map(|i| cache.has(own(0), b(i))), [false, true]);
     }
 
     #[test]

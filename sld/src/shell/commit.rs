@@ -1,6 +1,7 @@
 //! Admits changes and applies them to the memory of a disk.
 
 use super::disk::{DiskShared, State};
+use crate::absence::Planted;
 use crate::api::{CommitMark, Content, DiskError, Extent, ObjectId, Operation, Write, WriteClass};
 use crate::blocks::allocator::Outcome;
 use crate::calls::{self, Cause, waiting_for};
@@ -77,6 +78,10 @@ impl DiskShared {
             }
             let mut objects = operation.writes.chunk_by(|a, b| a.object == b.object);
             let is_held = objects.all(|writes| t.holder.writes(writes[0].object, writes[0].class.is_essential()));
+            let hides_overwrites = self.node.options.planted == Some(Planted::HidesOverwrites);
+            for write in operation.writes.iter().filter(|w| !(hides_overwrites && w.class == WriteClass::OverwrittenData)) {
+                t.holder.writes_blocks(write.object, extent(write));
+            }
             (t.holder.generation(), t.incarnation(), is_held, stamped)
         });
         let now = self.node.cluster.now();

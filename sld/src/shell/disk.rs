@@ -904,6 +904,7 @@ impl Disk for PulsarDisk {
     }
 
     fn distrust(&self, object: ObjectId) {
+        self.shared.node.look(|t| t.holder.outdate_all_blocks(object));
         self.shared.state.lock().cache.drop_object(object);
     }
 

@@ -2,8 +2,10 @@
 
 use super::disk::{DiskShared, SMALL_BYTES, SYNC_PAUSE, State, flushed};
 use super::meters;
-use crate::api::{FlushTarget, Mode, ObjectId};
+use crate::api::{Extent, FlushTarget, Mode, ObjectId};
 use crate::blocks::allocator::Outcome;
+use crate::tokens::changes::Missed;
+use crate::tokens::message::Structures;
 use cluster::{BlockNo, Instant, MirrorId};
 use lru::LruCache;
 use std::num::NonZeroUsize;
@@ -16,6 +18,10 @@ const WATCH: Duration = Duration::from_secs(30);
 const WATCHED_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 /// If two dirty files are revoked within this time, another node probably walks through all of them.
 const NEIGHBOURLY: Duration = Duration::from_millis(100);
+/// The maximum number of changed structures that a grant fetches before an operation needs them.
+const RENEWED_MAX: usize = 64;
+/// The maximum number of structures that travel with an inode. The next holder fetches more than these in one read.
+const CARRIED_MAX: usize = 4;
 
 /// A token that this node gives up, down to the mode `keep`.
 #[derive(Clone, Copy, Debug)]
@@ -124,14 +130,12 @@ impl DiskShared {
             t.with(now, step, |h, out| {
                 for &Revoked { object, keep, generation } in tokens.iter().filter(|token| !is_region(token)) {
                     let mut state = self.state.lock();
-                    let inode = match object {
-                        ObjectId::Inode(own) if h.passes_on(object) => state.cache.packed(object, BlockNo::unpack(own)),
-                        _ => None,
-                    };
-                    if keep.is_none() {
-                        state.cache.drop_object(object);
+                    let blocks = if h.passes_on(object) { state.to_carry(object, h.written_blocks(object)) } else { Vec::new() };
+                    match h.flushed_with(generation, object, blocks, out) {
+                        Some(grant) => state.cache.put_asleep(object, grant),
+                        None if keep.is_none() => state.cache.drop_object(object),
+                        None => {}
                     }
-                    h.flushed_with(generation, object, inode, out);
                 }
             });
         });
@@ -163,12 +167,38 @@ impl DiskShared {
         }
     }
 
-    /// Caches an inode that came with its token. Call this under the `tokens` lock.
-    pub(super) fn carried(&self, object: ObjectId, inode: &[u8]) {
-        let ObjectId::Inode(own) = object else { return };
-        let (block, mut state) = (BlockNo::unpack(own), self.state.lock());
-        if state.wb.newest(block).is_none() && !state.cache.has(object, block) {
-            state.cache.insert(object, block, mirror::Kind::Inode, inode);
+    /// Wakes the sleeping blocks of an object whose token has come back. Call this under the `tokens` lock.
+    ///
+    /// Returns the structures to fetch again. A short turn would otherwise end while it reads a directory leaf by leaf.
+    pub(super) fn granted(&self, object: ObjectId, missed: Option<Missed>) -> Vec<(ObjectId, BlockNo)> {
+        let cache = &mut self.state.lock().cache;
+        let Some(Missed { since, extents }) = missed else {
+            cache.drop_asleep(object);
+            return Vec::new();
+        };
+        cache.wake(object, since, &extents).into_iter().take(RENEWED_MAX).map(|block| (object, block)).collect()
+    }
+
+    /// Caches the structures that came with a token. Call this under the `tokens` lock.
+    pub(super) fn carried(&self, object: ObjectId, blocks: &Structures) {
+        let mut state = self.state.lock();
+        for (block, contents) in blocks {
+            if state.wb.newest(*block).is_none() && !state.cache.has(object, *block) {
+                // The cache treats all kinds of structures alike.
+                state.cache.insert(object, *block, mirror::Kind::Inode, &contents.unpack());
+            }
         }
+    }
+}
+
+impl State {
+    /// The structures that travel with a token: the inode, and the others that this node has `written` if they are few.
+    fn to_carry(&self, object: ObjectId, written: &[Extent]) -> Structures {
+        let ObjectId::Inode(own) = object else { return Vec::new() };
+        let own = BlockNo::unpack(own);
+        let others = self.cache.structures_in(object, written).filter(|block| *block != own);
+        let others = Some(Vec::from_iter(others.take(CARRIED_MAX + 1))).filter(|others| others.len() <= CARRIED_MAX);
+        let all = others.into_iter().flatten().chain([own]);
+        all.filter_map(|block| Some((block, self.cache.packed(object, block)?))).collect()
     }
 }

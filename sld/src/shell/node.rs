@@ -131,6 +131,7 @@ pub(super) struct Node {
 /// The rest of a step, which runs outside of the lock.
 enum Action {
     Revoke(Vec<Revoked>),
+    Fetch(Vec<(ObjectId, cluster::BlockNo)>),
     Load { region: ObjectId, load: u64 },
     Denied { region: ObjectId },
 }
@@ -177,6 +178,7 @@ impl Node {
         for (disk, action) in actions {
             match action {
                 Action::Revoke(tokens) => disk.revoke(tokens),
+                Action::Fetch(blocks) => disk.read_ahead(&blocks),
                 Action::Load { region, load } => disk.load(region, load),
                 Action::Denied { region } => disk.leased(region, super::lease::Leased::No),
             }
@@ -222,6 +224,7 @@ impl Node {
                     Event::Revoke { object, .. }
                     | Event::Unknown { object, .. }
                     | Event::Known { object }
+                    | Event::Granted { object, .. }
                     | Event::Carried { object, .. }
                     | Event::Forgotten { object }
                     | Event::Asking { object } => *object,
@@ -247,7 +250,11 @@ impl Node {
                     (Event::Asking { object }, disk) if disk.as_ref().is_none_or(|d| d.asked(object, Question::Local)) => {
                         answers.push((object, Question::Local));
                     }
-                    (Event::Carried { object, inode }, Some(disk)) => disk.carried(object, &inode.unpack()),
+                    (Event::Granted { object, missed }, Some(disk)) => {
+                        let outdated = disk.granted(object, missed);
+                        actions.extend((!outdated.is_empty()).then_some((disk, Action::Fetch(outdated))));
+                    }
+                    (Event::Carried { object, blocks }, Some(disk)) => disk.carried(object, &blocks),
                     (Event::Known { object }, Some(disk)) => disk.known(object),
                     (Event::Forgotten { object }, Some(disk)) => disk.forgotten(object),
                     (Event::Leased { region, busy }, Some(disk)) => {

@@ -278,6 +278,8 @@ impl Returning<'_> {
             self.node.step(|t, now, step| t.with(now, step, |h, out| h.ask_ahead(some, out)));
             for &(object, mode) in some {
                 self.node.wait_token(object, mode, self.generation).await?;
+                // The parked versions reach the disks without a commit under this grant.
+                self.node.look(|t| t.holder.outdate_all_blocks(object));
                 proof.tokens.push(Held {
                     node: self.node.clone(),
                     generation: self.generation,

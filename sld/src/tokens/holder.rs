@@ -21,16 +21,16 @@
 //!   back, earlier grants could not take its files into account. Then this is unknown until that node has reported its open files
 //!   to the masters.
 //!
-//! Excludes: requests of other nodes (`master`), dirty blocks (`writeback`).
+//! Excludes: requests of other nodes (`master`), dirty blocks (`writeback`), the lists of changed blocks (`changes`).
 
 mod recovery;
 mod turn;
 
 pub use turn::TurnTimes;
 
-use crate::api::{Mode, ObjectId};
-use crate::blocks::packed::Packed;
-use crate::tokens::message::{Asserted, History, Membership, Msg, region_of};
+use crate::api::{Extent, Mode, ObjectId};
+use crate::tokens::changes::{Missed, Written};
+use crate::tokens::message::{Asserted, History, Membership, Msg, Structures, region_of};
 use cluster::config::Level;
 use cluster::{BlockNo, Instant, NodeId, VecSet};
 use lru::LruCache;
@@ -85,12 +85,19 @@ pub enum Event {
         /// When the turn ends, unless another operation comes first.
         until: Instant,
     },
-    /// An inode has come with its token. No operation has used that token yet.
+    /// The token of an inode has come, and the node did not have it before. The shell must wake its sleeping blocks, or drop them.
+    Granted {
+        /// The inode whose token was granted.
+        object: ObjectId,
+        /// The blocks that must not wake. `None` stands for all.
+        missed: Option<Missed>,
+    },
+    /// Structures have come with their token. No operation has used that token yet.
     Carried {
         /// The inode whose token was granted.
         object: ObjectId,
-        /// Its block.
-        inode: Packed,
+        /// Its own block, and others.
+        blocks: Structures,
     },
     /// A region is leased.
     Leased {
@@ -264,8 +271,11 @@ pub struct Holder {
     now: Instant,
     turns: TurnTimes,
     level: Level,
-    /// The last message, if it was `Carried`: its object, number and inode.
-    carried: Option<((ObjectId, u64), Packed)>,
+    /// The last message, if it was `Carried`: its object, number and blocks.
+    carried: Option<((ObjectId, u64), Structures)>,
+    /// The last `Msg::Missed`, with the object and the number of its grant.
+    missed: Option<((ObjectId, u64), Missed)>,
+    written: Written,
     /// Objects that this node had changed when other nodes took them, each with the time that its flush took.
     changed: LruCache<ObjectId, Duration>,
     contention: u64,
@@ -297,6 +307,8 @@ impl Holder {
             turns: TurnTimes::NONE,
             level: Level::FIRST,
             carried: None,
+            missed: None,
+            written: Written::default(),
             changed: LruCache::new(CHANGED_MAX),
             contention: 0,
         }
@@ -335,6 +347,21 @@ impl Holder {
     /// Whether an operation has the exclusive token. Notes whether that operation makes a change that programs see.
     pub fn writes(&mut self, object: ObjectId, is_change: bool) -> bool {
         self.objects.get_mut(&object).filter(|e| e.writer).map(|e| e.has_changed |= is_change).is_some()
+    }
+
+    /// Notes blocks that an operation writes or frees, for the nodes that have them asleep.
+    pub fn writes_blocks(&mut self, object: ObjectId, blocks: Extent) {
+        self.written.add(object, blocks);
+    }
+
+    /// The blocks that this node has written or freed under its grant, as far as it knows. It knows none below `Level::SHARING`.
+    pub fn written_blocks(&self, object: ObjectId) -> &[Extent] {
+        self.written.of(object)
+    }
+
+    /// Makes all other nodes drop their sleeping blocks of an object. This node must hold it exclusively.
+    pub fn outdate_all_blocks(&mut self, object: ObjectId) {
+        self.written.end(object);
     }
 
     /// Records that an operation has got a token. Returns whether that is the first use of the object since its grant.
@@ -489,6 +516,7 @@ impl Holder {
     /// Takes the token of a new object for a writer, without asking the master.
     pub fn adopt(&mut self, object: ObjectId, out: &mut Out) {
         self.idle.pop(&object);
+        self.written.end(object);
         let leased = match object {
             ObjectId::Inode(packed) => {
                 self.objects.get(&region_of(BlockNo::unpack(packed))).is_some_and(|r| r.held == Some(Mode::Exclusive))
@@ -538,6 +566,7 @@ impl Holder {
         }
         let (seq, untold) = (e.seq, e.untold);
         self.idle.pop(&object);
+        self.written.end(object);
         self.objects.remove(&object);
         self.held_count -= 1;
         let open = self.opens.contains(&object);
@@ -574,10 +603,14 @@ impl Holder {
             return;
         }
         match msg {
-            Msg::Carried { object, seq, inode, .. } => self.carried = Some(((object, seq), inode)),
+            Msg::Carried { object, seq, .. } | Msg::CarriedMany { object, seq, .. } => {
+                self.carried = Some(((object, seq), msg.into_structures()))
+            }
+            Msg::Missed { object, seq, missed } => self.missed = Some(((object, seq), missed)),
             Msg::Grant { object, mode, seq, open_elsewhere, busy } => {
+                self.follow_changes(object, mode, seq, out);
                 out.events
-                    .extend(carried.filter(|(of, _)| *of == (object, seq)).map(|(_, inode)| Event::Carried { object, inode }));
+                    .extend(carried.filter(|(of, _)| *of == (object, seq)).map(|(_, blocks)| Event::Carried { object, blocks }));
                 let e = self.objects.entry(object).or_default();
                 if e.held.is_none() {
                     self.held_count += 1;
@@ -649,6 +682,21 @@ impl Holder {
         }
     }
 
+    /// Tells the shell what has changed before a grant, and begins to note what changes under it.
+    fn follow_changes(&mut self, object: ObjectId, mode: Mode, seq: u64, out: &mut Out) {
+        let missed = self.missed.take().filter(|(of, _)| *of == (object, seq)).map(|(_, missed)| missed);
+        if self.level < Level::SHARING || !matches!(object, ObjectId::Inode(_)) {
+            return;
+        }
+        let before = self.held(object);
+        out.events.extend(before.is_none().then_some(Event::Granted { object, missed }));
+        if mode == Mode::Exclusive && before < Some(mode) {
+            self.written.begin(object);
+        } else {
+            self.written.end(object);
+        }
+    }
+
     /// The shell's answer to `Event::Unknown`.
     pub fn answer(&mut self, object: ObjectId, seq: u64, keep: Option<Mode>, out: &mut Out) {
         self.revoke(object, seq, keep, out);
@@ -685,20 +733,25 @@ impl Holder {
     /// Ends the handling of `Event::Revoke`, after the shell has flushed. For a region, `reserved` has the blocks that
     /// are allocated here and not durable yet.
     pub fn flushed(&mut self, generation: u64, object: ObjectId, reserved: Vec<u32>, out: &mut Out) {
-        self.end_revoke(generation, object, reserved, None, out);
+        self.end_revoke(generation, object, reserved, Vec::new(), out);
     }
 
-    /// Like `flushed`, with the newest durable version of the object's inode for the next holder.
-    pub fn flushed_with(&mut self, generation: u64, object: ObjectId, inode: Option<Packed>, out: &mut Out) {
-        self.end_revoke(generation, object, Vec::new(), inode, out);
+    /// Like `flushed`, with some of the object's structures for the next holder. If the whole token has left for
+    /// another node, returns the number under which the object's blocks may sleep.
+    pub fn flushed_with(&mut self, generation: u64, object: ObjectId, blocks: Structures, out: &mut Out) -> Option<u64> {
+        self.end_revoke(generation, object, Vec::new(), blocks, out)
     }
 
-    fn end_revoke(&mut self, generation: u64, object: ObjectId, reserved: Vec<u32>, inode: Option<Packed>, out: &mut Out) {
-        if generation != self.generation {
-            return;
-        }
-        let Some(e) = self.objects.get_mut(&object) else { return };
-        let Some(done) = e.flushing.take() else { return };
+    fn end_revoke(
+        &mut self,
+        generation: u64,
+        object: ObjectId,
+        reserved: Vec<u32>,
+        blocks: Structures,
+        out: &mut Out,
+    ) -> Option<u64> {
+        let e = self.objects.get_mut(&object).filter(|_| generation == self.generation)?;
+        let (done, mut asleep) = (e.flushing.take()?, None);
         // A new master may demand more than the previous one. Then the shell must drop that as well, before it is given up.
         if let Some(keep) = e.revoke.filter(|keep| done <= *keep) {
             e.revoke = None;
@@ -709,11 +762,15 @@ impl Holder {
             if std::mem::take(&mut e.has_changed) && e.is_wanted {
                 self.changed.put(object, self.now.since(e.flushing_since));
             }
-            let (seq, held, untold) = (e.seq, e.held, e.untold);
+            let (seq, held, untold, is_wanted) = (e.seq, e.held, e.untold, e.is_wanted);
+            asleep = (is_wanted && held.is_none() && self.level >= Level::SHARING).then_some(seq);
+            if let Some(extents) = self.written.end(object).filter(|_| is_wanted) {
+                self.send(object, Msg::Changed { object, seq, extents }, out);
+            }
             // If the master does not know of the token, it need not learn of its release. It asks if it must know.
             if was.is_some() && (!untold || self.opens.contains(&object)) {
-                if let Some(inode) = inode {
-                    self.send(object, Msg::Carried { object, seq, is_release: true, inode }, out);
+                if let Some(carried) = Msg::carrying(object, seq, true, blocks) {
+                    self.send(object, carried, out);
                 }
                 if yields && held.is_none() {
                     self.send(object, Msg::Yield { object, seq, open: self.opens.contains(&object) }, out);
@@ -723,6 +780,7 @@ impl Holder {
             }
         }
         self.poll(object, out);
+        asleep
     }
 
     fn send_release(&mut self, object: ObjectId, seq: u64, keep: Option<Mode>, reserved: Vec<u32>, out: &mut Out) {

@@ -13,12 +13,14 @@
 //! - When all members have asserted what they have open, all of them learn that (`OpensKnown`).
 //! - The master does not know what the lessee of a region does with the region's inodes until it asks. It presumes that
 //!   the lessee holds every unknown inode.
+//! - The master knows what former holders have missed only within one epoch, and only while some node holds or awaits the token.
+//!   No node can adopt the object meanwhile.
 //!
 //! Excludes: delivery (`cluster::link`), the flush before a token is given up (`holder` and the shell).
 
 use crate::api::{Mode, ObjectId};
-use crate::blocks::packed::Packed;
-use crate::tokens::message::{Asserted, History, Membership, Msg, by_region, region_of};
+use crate::tokens::changes::Sleepers;
+use crate::tokens::message::{Asserted, History, Membership, Msg, Structures, by_region, region_of};
 use cluster::config::Level;
 use cluster::{BlockNo, NodeId, VecMap, VecSet};
 use mirror::REGION_BLOCKS;
@@ -172,10 +174,11 @@ pub struct Master {
     asked_at: VecMap<NodeId, u64>,
     /// The last message, if it was `Carried`.
     carried: Option<Carried>,
+    sleepers: Sleepers,
 }
 
-/// The sender, the object and the number of a `Msg::Carried`, and its inode.
-type Carried = ((NodeId, ObjectId, u64), Packed);
+/// The sender, the object and the number of a `Msg::Carried`, and its blocks.
+type Carried = ((NodeId, ObjectId, u64), Structures);
 
 /// Messages to send: (receiver, message).
 pub type Sends = Vec<(NodeId, Msg)>;
@@ -211,6 +214,7 @@ impl Master {
         self.parts.clear();
         self.asked_at.clear();
         self.carried = None;
+        self.sleepers = Sleepers::default();
     }
 
     /// Records that the mirrors have recovered in this epoch. Objects that did not move may be granted from now on.
@@ -236,9 +240,11 @@ impl Master {
             Msg::Prefetch { object } => {
                 self.request(object, Waiting { node: from, mode: Mode::Shared, steal: true, is_prefetch: true }, out);
             }
-            Msg::Carried { object, seq, inode, .. } => self.carried = Some(((from, object, seq), inode)),
+            Msg::Carried { object, seq, .. } | Msg::CarriedMany { object, seq, .. } => {
+                self.carried = Some(((from, object, seq), msg.into_structures()))
+            }
             Msg::Release { object, seq, keep, open, adopted, reserved } => {
-                let inode = self.carried_by(from, object, seq, carried);
+                let blocks = self.carried_by(from, object, seq, carried);
                 self.release(from, object, seq, keep, open);
                 for a in adopted {
                     self.register(from, a);
@@ -247,17 +253,18 @@ impl Master {
                     let packed = |i: &u32| BlockNo::new(cluster::MirrorId(mirror), *i).pack();
                     self.reserved.extend(reserved.iter().map(|i| (packed(i), from)));
                 }
-                self.pass_on(object, inode, out);
+                self.pass_on(object, &blocks, out);
             }
             Msg::Yield { object, seq, open } => {
-                let inode = self.carried_by(from, object, seq, carried);
+                let blocks = self.carried_by(from, object, seq, carried);
                 self.release(from, object, seq, None, open);
                 let unheld = self.objects.get_mut(&object).filter(|e| e.holders.0.is_empty());
                 if let Some(next) = unheld.and_then(|e| e.wanted.as_mut()?.queue.front_mut()).filter(|next| next.is_reader()) {
                     next.mode = Mode::Exclusive;
                 }
-                self.pass_on(object, inode, out);
+                self.pass_on(object, &blocks, out);
             }
+            Msg::Changed { object, seq, extents } => self.sleepers.reported(object, seq, &extents),
             Msg::Forget { object, seq, open } => {
                 self.release(from, object, seq, None, open);
                 self.pump(object, out);
@@ -308,6 +315,7 @@ impl Master {
             | Msg::ReassertAll
             | Msg::Opened { .. }
             | Msg::ReaderWaits { .. }
+            | Msg::Missed { .. }
             | Msg::OpensKnown
             | Msg::Nothing => {}
         }
@@ -321,19 +329,19 @@ impl Master {
         out.extend(self.membership.up.keys().map(|n| (*n, Msg::OpensKnown)));
     }
 
-    /// The inode that has come with a release. While the sender has had this grant, no other node can have changed it.
-    fn carried_by(&self, from: NodeId, object: ObjectId, seq: u64, carried: Option<Carried>) -> Option<Packed> {
-        let held = self.objects.get(&object)?.holders.get(from)?;
-        carried.filter(|(of, _)| *of == (from, object, seq) && held.seq == seq).map(|(_, inode)| inode)
+    /// The blocks that have come with a release. While the sender has had this grant, no other node can have changed them.
+    fn carried_by(&self, from: NodeId, object: ObjectId, seq: u64, carried: Option<Carried>) -> Structures {
+        let is_held = self.objects.get(&object).and_then(|e| e.holders.get(from)).is_some_and(|held| held.seq == seq);
+        carried.filter(|(of, _)| *of == (from, object, seq) && is_held).map(|(_, blocks)| blocks).unwrap_or_default()
     }
 
-    /// Grants a token that was just released, together with its inode.
-    fn pass_on(&mut self, object: ObjectId, inode: Option<Packed>, out: &mut Sends) {
+    /// Grants a token that was just released, together with the blocks that came with it.
+    fn pass_on(&mut self, object: ObjectId, blocks: &Structures, out: &mut Sends) {
         let mut sends = Sends::new();
         self.pump(object, &mut sends);
         for (to, msg) in sends {
-            if let (Msg::Grant { seq, .. }, Some(inode)) = (&msg, &inode) {
-                out.push((to, Msg::Carried { object, seq: *seq, is_release: false, inode: inode.clone() }));
+            if let Msg::Grant { seq, .. } = msg {
+                out.extend(Msg::carrying(object, seq, false, blocks.clone()).map(|carried| (to, carried)));
             }
             out.push((to, msg));
         }
@@ -362,7 +370,10 @@ impl Master {
         if let Some(held) = self.objects.get_mut(&object).and_then(|e| e.holders.get_mut(from))
             && held.seq == seq
         {
-            held.revoking = false;
+            let was_revoked = std::mem::take(&mut held.revoking);
+            if was_revoked && keep.is_none() && self.level >= Level::SHARING && matches!(object, ObjectId::Inode(_)) {
+                self.sleepers.released(object, from, seq);
+            }
             match keep {
                 Some(mode) => held.mode = held.mode.min(mode),
                 None => {
@@ -389,6 +400,7 @@ impl Master {
 
     /// Records a token that a node reports.
     fn register(&mut self, from: NodeId, a: Asserted) {
+        self.sleepers.forget(a.object);
         let entry = self.objects.entry(a.object).or_default();
         let clash = entry.holders.0.iter().any(|(n, h)| *n != from && (h.mode == Mode::Exclusive || a.mode == Mode::Exclusive));
         debug_assert!(!clash, "{from} asserts {a:?} against {entry:?}");
@@ -408,6 +420,7 @@ impl Master {
 
     fn asserted(&mut self, from: NodeId, full: bool, parts: Parts) {
         if full {
+            self.sleepers = Sleepers::default();
             let asked_at = self.asked_at.remove(&from).unwrap_or(self.seq);
             let named: BTreeSet<ObjectId> = parts.tokens.iter().map(|a| a.object).collect();
             let opens: VecSet<ObjectId> = parts.opens.iter().copied().collect();
@@ -470,6 +483,7 @@ impl Master {
             if entry.holders.0.is_empty() && !entry.asked {
                 entry.asked = true;
                 if let Some(node) = self.presumed(object).filter(|n| *n != first.node) {
+                    self.sleepers.forget(object);
                     self.seq += 1;
                     let held = Held::new(Mode::Exclusive, self.seq);
                     self.objects.entry(object).or_default().holders.insert(node, held);
@@ -484,7 +498,8 @@ impl Master {
             let mode = entry.holders.get(first.node).map_or(first.mode, |h| h.mode.max(first.mode));
             entry.holders.insert(first.node, Held::new(mode, self.seq));
             let open_elsewhere = entry.opens().any(|n| n != first.node);
-            let busy = self.busy(object);
+            let (busy, missed) = (self.busy(object), self.sleepers.granted(object, first.node, mode, self.seq));
+            out.extend(missed.map(|missed| (first.node, Msg::Missed { object, seq: self.seq, missed })));
             out.push((first.node, Msg::Grant { object, mode, seq: self.seq, open_elsewhere, busy }));
         }
         self.tidy(object);
@@ -510,6 +525,7 @@ impl Master {
             && e.queue().next().is_none()
         {
             e.asked = false;
+            self.sleepers.forget(object);
             if e.is_empty() {
                 self.objects.remove(&object);
             }

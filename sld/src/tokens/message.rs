@@ -7,8 +7,9 @@
 //!
 //! Excludes: byte-range locks (they have their own service), reliable delivery (`cluster::link`).
 
-use crate::api::{Mode, ObjectId};
+use crate::api::{Extent, Mode, ObjectId};
 use crate::blocks::packed::Packed;
+use crate::tokens::changes::Missed;
 use cluster::link::Weighed;
 use cluster::{BlockNo, Config, Epoch, Incarnation, MirrorId, NodeId, VecMap};
 use mirror::REGION_BLOCKS;
@@ -177,17 +178,71 @@ pub enum Msg {
         /// Whether this node has the object open.
         open: bool,
     },
+    /// Exclusive holder to master, before its release: all blocks that the node has written or freed under a grant. A node that
+    /// does not know all of them sends nothing.
+    Changed {
+        /// The inode that owns the blocks.
+        object: ObjectId,
+        /// The number of the grant.
+        seq: u64,
+        /// The blocks, in order.
+        extents: Vec<Extent>,
+    },
+    /// Master to holder, before a `Grant`: the node may wake all its sleeping blocks but these. Otherwise it must drop them all.
+    Missed {
+        /// The inode that owns the blocks.
+        object: ObjectId,
+        /// The number of the grant that follows.
+        seq: u64,
+        /// The changed blocks.
+        missed: Missed,
+    },
+    /// Like `Carried`, with the few structures that the last holder has changed.
+    CarriedMany {
+        /// The object of the next message.
+        object: ObjectId,
+        /// The number of the grant in the next message.
+        seq: u64,
+        /// Whether the receiver is the master.
+        is_release: bool,
+        /// The inode and the other structures.
+        blocks: Structures,
+    },
 }
 
+/// The newest durable versions of some blocks of an object.
+pub type Structures = Vec<(BlockNo, Packed)>;
+
 impl Msg {
-    /// Whether its regions can exist, and its grant numbers leave room to grow. Holders and masters compute with both.
+    /// The message that carries some structures. An inode alone needs no `Level::SHARING`.
+    pub(super) fn carrying(object: ObjectId, seq: u64, is_release: bool, mut blocks: Structures) -> Option<Msg> {
+        let is_alone = blocks.len() == 1;
+        match blocks.pop_if(|(block, _)| is_alone && ObjectId::Inode(block.pack()) == object) {
+            Some((_, inode)) => Some(Msg::Carried { object, seq, is_release, inode }),
+            None => (!blocks.is_empty()).then_some(Msg::CarriedMany { object, seq, is_release, blocks }),
+        }
+    }
+
+    /// The structures that the message carries.
+    pub(super) fn into_structures(self) -> Structures {
+        match self {
+            Msg::Carried { object: ObjectId::Inode(own), inode, .. } => vec![(BlockNo::unpack(own), inode)],
+            Msg::CarriedMany { blocks, .. } => blocks,
+            _ => Vec::new(),
+        }
+    }
+
+    /// Whether its regions and blocks can exist, and its grant numbers leave room to grow. Nodes compute with them.
     pub(crate) fn fits(&self) -> bool {
         let can_exist = |object| !matches!(object, ObjectId::Region(_, region) if region > u32::MAX / REGION_BLOCKS);
         let asserted = match self {
             Msg::Release { adopted: tokens, .. } | Msg::Reassert { tokens, .. } => &tokens[..],
             _ => &[],
         };
-        self.object().is_none_or(can_exist) && asserted.iter().all(|token| can_exist(token.object) && token.seq <= u64::MAX / 2)
+        let carried = if let Msg::CarriedMany { blocks, .. } = self { &blocks[..] } else { &[] };
+        carried.iter().all(|(block, _)| block.index < u32::MAX)
+            && self.object().is_none_or(can_exist)
+            && asserted.iter().all(|token| can_exist(token.object) && token.seq <= u64::MAX / 2)
     }
 
     /// The object of the message, if it has one.
@@ -203,7 +258,10 @@ impl Msg {
             | Msg::Forgotten { object }
             | Msg::Open { object, .. }
             | Msg::Carried { object, .. }
+            | Msg::CarriedMany { object, .. }
             | Msg::Prefetch { object }
+            | Msg::Changed { object, .. }
+            | Msg::Missed { object, .. }
             | Msg::ReaderWaits { object, .. }
             | Msg::Yield { object, .. }
             | Msg::Opened { object } => Some(*object),
@@ -219,6 +277,8 @@ impl Weighed for Msg {
             Msg::Release { adopted, reserved, .. } => adopted.len() * 24 + reserved.len() * 5,
             Msg::Unreserve { blocks } => blocks.len() * 10,
             Msg::Carried { inode, .. } => inode.bytes(),
+            Msg::CarriedMany { blocks, .. } => blocks.iter().map(|(_, block)| 20 + block.bytes()).sum(),
+            Msg::Changed { extents, .. } | Msg::Missed { missed: Missed { extents, .. }, .. } => extents.len() * 15,
             Msg::Reassert { tokens, opens, reserved, .. } => tokens.len() * 24 + opens.len() * 12 + reserved.len() * 10,
             _ => 0,
         }

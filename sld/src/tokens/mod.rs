@@ -17,6 +17,7 @@ use master::Master;
 use message::{Envelope, History, Membership, Msg};
 use std::collections::VecDeque;
 
+pub mod changes;
 pub mod holder;
 pub mod master;
 pub mod message;
@@ -138,7 +139,13 @@ impl Tokens {
         self.links.retain(|n, l| self.membership.up.get(n) == Some(&l.incarnation) && old.up.get(n) == Some(&l.incarnation));
         for link in self.links.values_mut() {
             let is_meaningless = |m: &Msg| match m {
-                Msg::Reassert { .. } | Msg::ReassertAll | Msg::OpensKnown | Msg::Carried { .. } => true,
+                Msg::Reassert { .. }
+                | Msg::ReassertAll
+                | Msg::OpensKnown
+                | Msg::Carried { .. }
+                | Msg::CarriedMany { .. }
+                | Msg::Changed { .. }
+                | Msg::Missed { .. } => true,
                 Msg::Unreserve { blocks } => blocks.iter().any(|b| history.moved(crate::tokens::message::region_of(*b))),
                 m => m.object().is_some_and(|o| history.moved(o)),
             };
@@ -223,7 +230,9 @@ impl Tokens {
             | Msg::Forgotten { .. }
             | Msg::Opened { .. }
             | Msg::ReaderWaits { .. }
+            | Msg::Missed { .. }
             | Msg::Carried { is_release: false, .. }
+            | Msg::CarriedMany { is_release: false, .. }
             | Msg::OpensKnown => self.holder.receive(from, msg, &mut out),
             Msg::ReassertAll => self.holder.reassert_all(from, &self.history, &mut out),
             Msg::Nothing => {}

@@ -1,5 +1,6 @@
 //! A node is declared dead while it lives, and returns. It must keep exactly what no other node has used.
 
+use crate::sleep::File;
 use crate::world::{REGION, World, change, create, inode, one, read, write};
 use cluster::{BlockNo, BoxFuture, Epoch, Incarnation, Instant, Layer, MirrorId, NodeId};
 use parking_lot::Mutex;
@@ -430,4 +431,28 @@ async fn a_broken_lock_costs_all_changes() {
             assert_eq!(scene.lock(3, file, 1, Wait::No).await == LockAnswer::Done, is_free);
         }
     }
+}
+
+/// A look-up during the absence is no use, but it caches blocks. The kept change later reaches the disks without a commit.
+#[tokio::test(start_paused = true)]
+async fn kept_changes_outdate_sleeping_blocks() {
+    let scene = Scene::new(1).await;
+    let (absent, looker) = (scene.world.disk(1), scene.world.disk(2).for_purpose(Purpose::LookUp).unwrap());
+    let file = File::new(&absent).await;
+    file.change(&absent, 1, 5).await;
+    scene.depart().await;
+    assert_eq!(file.read(&*looker).await, (0, 7));
+    assert_eq!(scene.come_back().await.kept, 1);
+    assert_eq!(file.read(&*looker).await, (5, 7));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_absent_node_wakes_no_block() {
+    let scene = Scene::new(1).await;
+    let file = File::new(&scene.world.disk(1)).await;
+    file.change(&scene.world.disk(2), 1, 1).await;
+    scene.depart().await;
+    file.change(&scene.world.disk(3), 2, 10).await;
+    scene.come_back().await;
+    assert_eq!(file.read(&scene.world.disk(1)).await, (11, 7));
 }

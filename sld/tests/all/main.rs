@@ -10,6 +10,7 @@ mod random;
 mod recalls;
 mod release;
 mod runs;
+mod sleep;
 mod stories;
 mod tokens;
 mod world;

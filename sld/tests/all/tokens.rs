@@ -4,6 +4,7 @@
 //! The test checks this at every step:
 //! - If one node holds an object exclusively, no other node holds it.
 //! - An operation reads under its token what the last operation on any node wrote.
+//! - A node wakes a sleeping block only if the disks still have its contents.
 //! - A node that holds an object exclusively knows whether another node has it open. This includes nodes that were cut
 //!   off and are back.
 //!
@@ -16,7 +17,7 @@ use sld::blocks::allocator::{Allocator, Outcome, Question, RegionId};
 use sld::tokens::holder::{Event, TurnTimes, WaiterId};
 use sld::tokens::message::Envelope;
 use sld::tokens::{Step, Tokens};
-use sld::{Mode, ObjectId, Use};
+use sld::{Extent, Mode, ObjectId, Use};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -55,6 +56,8 @@ struct Node {
     ops: Vec<Op>,
     /// Contents that were written here and are not on the disks. `None` stands for a freed block.
     dirty: BTreeMap<BlockNo, Option<u64>>,
+    /// The number of the last grant and the contents of each inode whose token has left.
+    asleep: BTreeMap<ObjectId, (u64, u64)>,
     /// Revokes whose flush is in progress: (object, generation).
     revokes: Vec<(ObjectId, u64)>,
     /// Turns whose timers have not fired yet.
@@ -80,6 +83,7 @@ struct World {
     served: u64,
     created: u64,
     freed: u64,
+    woken: u64,
     epochs: u64,
     /// Objects that nodes have open, with the generation of the node's tokens when it opened them.
     opens: BTreeMap<(NodeId, ObjectId), u64>,
@@ -110,6 +114,7 @@ impl World {
             served: 0,
             created: 0,
             freed: 0,
+            woken: 0,
             epochs: 1,
             opens: BTreeMap::new(),
             gone: BTreeSet::new(),
@@ -132,6 +137,7 @@ impl World {
             allocator: Allocator::default(),
             ops: Vec::new(),
             dirty: BTreeMap::new(),
+            asleep: BTreeMap::new(),
             revokes: Vec::new(),
             loads: Vec::new(),
             fenced: false,
@@ -157,6 +163,7 @@ impl World {
         if step.reset {
             node.allocator.reset();
             node.dirty.clear();
+            node.asleep.clear();
             node.revokes.clear();
             node.loads.clear();
             // Operations that were admitted to something end on their own. Those that wait must ask again (here they give up).
@@ -210,6 +217,15 @@ impl World {
                     Event::Leased { region: ObjectId::Region(m, r), busy } => {
                         let load = node.allocator.leased((MirrorId(m), r), Use::Meta, &busy);
                         node.loads.push(((MirrorId(m), r), load, None));
+                    }
+                    Event::Granted { object, missed } => {
+                        let is_unchanged =
+                            |(grant, _): &(u64, u64)| missed.as_ref().is_some_and(|m| m.since == *grant && m.extents.is_empty());
+                        if let (Some((_, value)), ObjectId::Inode(p)) = (node.asleep.remove(&object).filter(is_unchanged), object)
+                        {
+                            assert!(node.fenced || self.disk.get(&BlockNo::unpack(p)) == Some(&value), "{id} wakes {object:?}");
+                            self.woken += 1;
+                        }
                     }
                     Event::Leased { .. } | Event::Denied { .. } => {}
                 }
@@ -372,6 +388,7 @@ impl World {
         let mut o = Outcome::default();
         let node = self.nodes.get_mut(&id).unwrap();
         node.tokens.holder.writes(inode(b), true);
+        node.tokens.holder.writes_blocks(inode(b), Extent { start: b, len: 1 });
         node.dirty.insert(b, Some(self.values));
         node.allocator.wrote(b, &mut o);
         self.truth.insert(b, self.values);
@@ -411,7 +428,9 @@ impl World {
                             self.freed += 1;
                             self.truth.remove(&b);
                             self.close(id, *object);
-                            self.nodes.get_mut(&id).unwrap().dirty.insert(b, None);
+                            let node = self.nodes.get_mut(&id).unwrap();
+                            node.tokens.holder.writes_blocks(*object, Extent { start: b, len: 1 });
+                            node.dirty.insert(b, None);
                         }
                         Kind::Free => {}
                     }
@@ -491,7 +510,11 @@ impl World {
             }
             ObjectId::Inode(p) => {
                 self.flush_block(id, BlockNo::unpack(p));
-                self.step(id, |t, now, step| t.with(now, step, |h, out| h.flushed(generation, object, Vec::new(), out)));
+                let (now, mut step, node) = (self.now(), Step::default(), self.nodes.get_mut(&id).unwrap());
+                let grant = node.tokens.with(now, &mut step, |h, out| h.flushed_with(generation, object, Vec::new(), out));
+                node.asleep.remove(&object);
+                node.asleep.extend(grant.zip(self.disk.get(&BlockNo::unpack(p)).copied()).map(|block| (object, block)));
+                self.step(id, |_, _, s| *s = step);
             }
             _ => self.step(id, |t, now, step| t.with(now, step, |h, out| h.flushed(generation, object, Vec::new(), out))),
         }
@@ -725,7 +748,7 @@ fn seeds(first: u64, count: u64) -> std::ops::Range<u64> {
 
 #[test]
 fn tokens_stay_exclusive_without_starvation() {
-    let (mut served, mut created, mut freed) = (0, 0, 0);
+    let (mut served, mut created, mut freed, mut woken) = (0, 0, 0, 0);
     for seed in seeds(0, 45) {
         print!("seed {seed} ");
         let mut w = World::new(seed, 2 + (seed % 3) as u32);
@@ -733,8 +756,9 @@ fn tokens_stay_exclusive_without_starvation() {
         served += w.served;
         created += w.created;
         freed += w.freed;
+        woken += w.woken;
     }
-    assert!(served > 2500 && created > 100 && freed > 20, "{served} {created} {freed}");
+    assert!(served > 2500 && created > 100 && freed > 20 && woken > 10, "{served} {created} {freed} {woken}");
 }
 
 #[test]

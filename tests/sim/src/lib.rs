@@ -153,6 +153,8 @@ pub enum Planted {
     OldMemory,
     /// It keeps a lock that another node has had.
     ForgottenGrants,
+    /// A holder does not report the data that it has overwritten, so other nodes wake old blocks.
+    StaleSleepers,
 }
 
 impl Planted {
@@ -167,7 +169,7 @@ impl Planted {
     pub fn plan(self, seed: u64, nodes: usize) -> Plan {
         let mode = if seed.is_multiple_of(2) { Mode::Exact } else { Mode::Concurrent };
         let mode = match self {
-            Planted::NoFsync | Planted::FalsePromises => Mode::Concurrent,
+            Planted::NoFsync | Planted::FalsePromises | Planted::StaleSleepers => Mode::Concurrent,
             Planted::UnseenImages | Planted::WildClocks | Planted::OldVotes => Mode::Exact,
             // Every mode checks copies that have moved, and this one is the fastest.
             Planted::HastyCopies | Planted::UnclearedAreas | Planted::KeptContents => Mode::Exact,

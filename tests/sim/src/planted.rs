@@ -69,12 +69,13 @@ impl Transport for Wire {
 }
 
 /// Likewise within the shared disk.
-pub(super) fn in_returns(bug: Option<Planted>) -> Option<sld::absence::Planted> {
+pub(super) fn in_disk(bug: Option<Planted>) -> Option<sld::absence::Planted> {
     match bug? {
         Planted::EarlyQuestions => Some(sld::absence::Planted::AsksFirst),
         Planted::IgnoredTies => Some(sld::absence::Planted::IgnoresTies),
         Planted::FreeReads => Some(sld::absence::Planted::FreeReads),
         Planted::IgnoredCuts => Some(sld::absence::Planted::IgnoresCuts),
+        Planted::StaleSleepers => Some(sld::absence::Planted::HidesOverwrites),
         _ => None,
     }
 }

@@ -75,7 +75,7 @@ impl Stack {
             devices,
             mirror_options: bay::options(),
             sld_options: sld::Options {
-                planted: planted::in_returns(planted),
+                planted: planted::in_disk(planted),
                 turns: sizes.turns.slowed(slowdown),
                 patience: sizes.patience * slowdown,
                 ..sizes

@@ -2,6 +2,7 @@
 
 use super::{Holder, Out, is_for_operations};
 use crate::api::ObjectId;
+use crate::tokens::changes::Written;
 use crate::tokens::message::{Asserted, History, Membership, Msg, by_region, region_of};
 use cluster::{BlockNo, NodeId, VecMap};
 
@@ -13,7 +14,7 @@ impl Holder {
             self.doubts = membership.up.keys().copied().collect();
         }
         self.membership = membership.clone();
-        self.carried = None;
+        (self.carried, self.missed) = (None, None);
         self.unasserted = Some(history.clone());
         let moved: Vec<ObjectId> =
             self.objects.iter().filter(|(o, e)| e.asked.is_some() && history.moved(**o)).map(|(o, _)| *o).collect();
@@ -109,6 +110,7 @@ impl Holder {
         self.objects.clear();
         self.reserved.clear();
         self.idle.clear();
+        self.written = Written::default();
         self.held_count = 0;
         // This node cannot know which nodes join while it is away. So it will treat all of them as new.
         self.membership = Membership::default();

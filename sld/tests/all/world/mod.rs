@@ -76,8 +76,12 @@ impl World {
     }
 
     pub(crate) async fn with(count: u32, blocks: u32, seed: u64, options: Options) -> World {
+        Self::at(Level::OWN, count, blocks, seed, options).await
+    }
+
+    pub(crate) async fn at(level: Level, count: u32, blocks: u32, seed: u64, options: Options) -> World {
         let net = SimNet::new(seed);
-        let group = FixedGroup::new(&net, Config { level: Level::OWN, ..test_config(count, 2.min(count), blocks) });
+        let group = FixedGroup::new(&net, Config { level, ..test_config(count, 2.min(count), blocks) });
         group.set_auto(&[Layer::Mirror, Layer::Fs]);
         let store = FakeStore::new(count, blocks, seed, 2000);
         let mut world = World { net, group, store, nodes: Vec::new(), options };

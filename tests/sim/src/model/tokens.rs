@@ -5,16 +5,17 @@
 //! - An operation with exclusive access to the object is the only one on any living node.
 //! - The tokens that the nodes hold do not contradict each other.
 //! - The invariants of the cores hold.
+//! - No node wakes a sleeping block that has changed.
 //! - When no event is pending, no node waits. So each request is granted, even if nodes take turns.
 
 use super::hash_text;
 use cluster::config::Level;
 use cluster::testing::test_config;
-use cluster::{Config, Epoch, Instant, Layer, NodeId, VecMap, VecSet, View};
+use cluster::{BlockNo, Config, Epoch, Instant, Layer, MirrorId, NodeId, VecMap, VecSet, View};
 use sld::tokens::holder::{Event, TurnTimes, WaiterId};
 use sld::tokens::message::{Envelope, Msg};
 use sld::tokens::{Step, Tokens};
-use sld::{Mode, ObjectId};
+use sld::{Extent, Mode, ObjectId};
 use stateright::{Model, Property};
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
@@ -23,6 +24,8 @@ use std::time::Duration;
 
 /// The object that all nodes want.
 const OBJECT: ObjectId = ObjectId::Inode(1 << 32 | 1);
+/// The block that each exclusive operation changes, and that each operation caches.
+const BLOCK: Extent = Extent { start: BlockNo { mirror: MirrorId(1), index: 2 }, len: 1 };
 /// The links do not depend on time here. Only the timers of the turns advance a holder's clock.
 const NOW: Instant = Instant(0);
 /// A turn outlasts one pause if a reader waits, and otherwise two.
@@ -48,18 +51,29 @@ struct TokenModel {
     is_upgrading: bool,
     /// A planted bug: the timer of a turn never fires.
     endless_turns: bool,
+    /// A planted bug: a holder does not note the blocks that it changes.
+    hides_changes: bool,
     /// A planted bug: a holder gives up a token before it has flushed, and while an operation still uses it.
     early_release: bool,
+}
+
+/// A node's copy of the block.
+#[derive(Clone, Copy, Debug)]
+struct Cached {
+    is_current: bool,
+    /// The number of the last grant, while the block sleeps.
+    asleep: Option<u64>,
 }
 
 #[derive(Clone, Debug)]
 struct Node {
     tokens: Tokens,
+    cached: Option<Cached>,
     left: u8,
     waiting: Option<(WaiterId, Mode)>,
     using: Option<Mode>,
     /// Revokes whose flush has not finished.
-    flushing: VecDeque<(ObjectId, u64)>,
+    flushing: VecDeque<(ObjectId, Option<Mode>, u64)>,
     /// The ends of turns whose timers run.
     timers: VecDeque<Instant>,
     may_prefetch: bool,
@@ -84,6 +98,8 @@ struct State {
     has_yielded: bool,
     /// Whether an operation has begun in a turn, while a master waited for the token.
     has_overtaken: bool,
+    /// Whether a node has woken the block.
+    has_woken: bool,
 }
 
 impl State {
@@ -95,9 +111,9 @@ impl State {
 /// Two states are equal if their debug output is equal, because the cores print their whole state.
 impl Hash for State {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        let State { nodes, wires, broken, config, recovered, finished, breaks, deaths, granted, has_yielded, has_overtaken } =
+        let State { nodes, wires, broken, config, recovered, finished, breaks, deaths, granted, has_yielded, has_overtaken, has_woken } =
             self;
-        let rest = (broken, recovered, finished, breaks, deaths, granted, has_yielded, has_overtaken, config.level);
+        let rest = (broken, recovered, finished, breaks, deaths, granted, has_yielded, has_overtaken, has_woken, config.level);
         hash_text(state, format_args!("{nodes:?}{wires:?}{}{rest:?}", config.epoch));
     }
 }
@@ -128,7 +144,7 @@ enum Action {
 impl TokenModel {
     fn act(&self, state: &mut State, id: NodeId, act: impl FnOnce(&mut Node, &mut Step)) {
         let Some(node) = state.nodes.get_mut(&id) else { return };
-        let mut step = Step::default();
+        let (mut step, mut has_written) = (Step::default(), false);
         act(node, &mut step);
         while !step.events.is_empty() {
             for event in std::mem::take(&mut step.events) {
@@ -141,11 +157,21 @@ impl TokenModel {
                         {
                             node.waiting = None;
                             node.using = Some(mode);
-                            node.tokens.holder.writes(OBJECT, true);
+                            node.cached.get_or_insert(Cached { is_current: true, asleep: None });
+                            has_written |= node.tokens.holder.writes(OBJECT, true);
+                            if mode == Mode::Exclusive && !self.hides_changes {
+                                node.tokens.holder.writes_blocks(OBJECT, BLOCK);
+                            }
                             state.granted = state.granted.saturating_add(1).min(9);
                         }
                     }
-                    Event::Revoke { object, generation, .. } => node.flushing.push_back((object, generation)),
+                    Event::Revoke { object, keep, generation } => node.flushing.push_back((object, keep, generation)),
+                    Event::Granted { missed, .. } => {
+                        let unchanged = missed.filter(|missed| missed.extents.is_empty()).map(|missed| missed.since);
+                        let woken = node.cached.filter(|cached| cached.asleep.is_some() && cached.asleep == unchanged);
+                        node.cached = woken.map(|cached| Cached { asleep: None, ..cached });
+                        state.has_woken |= woken.is_some();
+                    }
                     Event::Turn { until, .. } if !self.endless_turns => node.timers.push_back(until),
                     Event::Unknown { object, seq, keep } => {
                         node.tokens.with(NOW, &mut step, |h, out| h.answer(object, seq, keep, out));
@@ -158,6 +184,9 @@ impl TokenModel {
             node.using = None;
             node.waiting = None;
             node.flushing.clear();
+        }
+        for (_, other) in state.nodes.iter_mut().filter(|(other, _)| has_written && **other != id) {
+            other.cached.iter_mut().for_each(|cached| cached.is_current = false);
         }
         for (to, envelope) in step.envelopes {
             state.has_yielded |= envelope.messages.iter().any(|msg| matches!(msg, Msg::Yield { .. }));
@@ -199,6 +228,7 @@ impl Model for TokenModel {
             tokens.holder.take_turns(self.turns);
             let node = Node {
                 tokens,
+                cached: None,
                 left: self.operations,
                 waiting: None,
                 using: None,
@@ -221,6 +251,7 @@ impl Model for TokenModel {
             granted: 0,
             has_yielded: false,
             has_overtaken: false,
+            has_woken: false,
         };
         // The first epoch recovers in a single order, because only the later events matter.
         for _ in 0..20 {
@@ -302,8 +333,11 @@ impl Model for TokenModel {
                 node.tokens.with(NOW, step, |h, out| h.done(generation, OBJECT, mode, out));
             }),
             Action::Flushed(id) => self.act(&mut state, id, |node, step| {
-                let Some((object, generation)) = node.flushing.pop_front() else { return };
-                node.tokens.with(NOW, step, |h, out| h.flushed(generation, object, Vec::new(), out));
+                let Some((object, keep, generation)) = node.flushing.pop_front() else { return };
+                match node.tokens.with(NOW, step, |h, out| h.flushed_with(generation, object, Vec::new(), out)) {
+                    Some(grant) => node.cached.iter_mut().for_each(|cached| cached.asleep = Some(grant)),
+                    None => node.cached = node.cached.filter(|_| keep.is_some()),
+                }
             }),
             Action::Deliver(from, to) => {
                 let envelope = state.wires.get_mut(&(from, to)).and_then(VecDeque::pop_front)?;
@@ -377,6 +411,10 @@ impl Model for TokenModel {
                 let quiet = actions.iter().all(is_optional);
                 !quiet || state.nodes.values().all(|n| n.waiting.is_none())
             }),
+            Property::always("each block that is awake is current", |_, state: &State| {
+                state.nodes.values().filter_map(|n| n.cached).all(|cached| cached.is_current || cached.asleep.is_some())
+            }),
+            Property::sometimes("a block wakes", |model, state: &State| state.has_woken || model.operations < 2),
             Property::sometimes("a changed token moves whole", |_, state: &State| state.has_yielded),
             Property::sometimes("a turn serves a further operation", |model, state: &State| {
                 state.has_overtaken || model.turns == TurnTimes::NONE || model.operations < 2
@@ -413,6 +451,7 @@ mod tests {
         prefetches: false,
         is_upgrading: false,
         endless_turns: false,
+        hides_changes: false,
         early_release: false,
     };
 
@@ -464,6 +503,11 @@ mod tests {
     #[test]
     fn the_checker_finds_endless_turns() {
         assert!(finds(TokenModel { endless_turns: true, ..MODEL }, "each request is granted"));
+    }
+
+    #[test]
+    fn the_checker_finds_old_blocks_that_wake() {
+        assert!(finds(TokenModel { hides_changes: true, ..MODEL }, "each block that is awake is current"));
     }
 
     #[test]

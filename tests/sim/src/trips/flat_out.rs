@@ -3,7 +3,8 @@
 //! The simulator's timers have steps of 1 ms. So the network, the disks, the kernels and the turns are all slower by one factor.
 
 use super::kernel::Kernel;
-use super::{ROUND_TRIP, World, disks, hand_overs, with_slowed_cluster};
+use super::{ROUND_TRIP, World, cost, disks, hand_overs, with_slowed_cluster};
+use cluster::testing::Rng;
 use fs::ops::NewNode;
 use fs::ops::data::At;
 use std::cell::RefCell;
@@ -104,7 +105,7 @@ fn uploads_do_not_stall_a_listing() {
         for (call, times) in [("an upload", &uploads), ("a removal", &removals), ("a listing", &listings), ("a stat", &stats)] {
             times.assert_no_stall(call);
         }
-        assert!(listings.median() <= 35.0 && uploads.per_second() >= 200);
+        assert!(listings.median() <= 25.0 && uploads.per_second() >= 250);
         Ok(())
     });
 }
@@ -168,6 +169,30 @@ fn writers_share_a_directory_evenly() {
         stats.assert_no_stall("a stat");
         removals.assert_no_stall("a removal");
         assert!(creates.iter().all(|times| times.per_second() >= 800));
+        Ok(())
+    });
+}
+
+/// All nodes read and write pages of one file at random, and three calls in ten are writes. Each node has read the file before.
+#[test]
+fn nodes_read_only_changed_pages_again() {
+    const PAGES: u64 = 1024;
+    with_kernels(async |world, kernels| {
+        let file = kernels[0].put("top/data", PAGES as usize * 4096).await?;
+        for kernel in kernels {
+            kernel.read(file, 0, PAGES as u32 * 4096).await?;
+        }
+        let (calls, rng) = (Times::default(), RefCell::new(Rng::new(1)));
+        let call = async |kernel: &Kernel| {
+            let at = rng.borrow_mut().below(PAGES) * 4096;
+            let is_write = rng.borrow_mut().percent(30);
+            if is_write { kernel.write(file, At::Offset(at), 4096).await } else { kernel.read(file, at, 4096).await }
+        };
+        let job = on_all(async |node| repeat(async |_| calls.of(call(&kernels[node])).await).await);
+        let reads = cost(world, 1, job).await?.reads / calls.count() as f64;
+        calls.assert_no_stall("a read or a write");
+        println!("{reads:.2} reads of a disk for each call");
+        assert!(reads <= 0.3, "{reads} reads of a disk for each call");
         Ok(())
     });
 }

@@ -72,7 +72,7 @@ fn each_token_of_a_call_moves_once() {
         let session = trips(nothing, async |node, _| session(world, &kernels, node).await).await?;
         let all = format!("create {create:.2}, unlink {unlink:.2}, claim {claim:.2}, session {session:.2}");
         println!("{all}");
-        assert!(create <= 3.2 && unlink <= 4.4 && claim <= 6.4 && session <= 3.2, "{all}");
+        assert!(create <= 3.2 && unlink <= 4.1 && claim <= 6.4 && session <= 3.2, "{all}");
         Ok(())
     });
 }

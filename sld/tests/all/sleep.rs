@@ -1,0 +1,113 @@
+//! A node keeps the clean blocks of an object whose token has left. It must wake only those that no node has changed.
+
+use crate::world::{REGION, World, create, inode, number, one, page, write};
+use cluster::BlockNo;
+use cluster::config::Level;
+use mirror::{Kind, Tag};
+use sld::{Content, Disk, FlushTarget, Mode, Operation, PulsarDisk, Use, Write};
+
+/// A file whose first block is its inode.
+pub(crate) struct File(pub(crate) Vec<BlockNo>);
+
+impl File {
+    pub(crate) async fn new(disk: &PulsarDisk) -> File {
+        let mut file = File(vec![create(disk, 0).await]);
+        for index in 1..8 {
+            file.0.push(disk.alloc(Use::Data, None, 1).await.unwrap().start);
+            file.change(disk, index, 0).await;
+        }
+        disk.flush(&[FlushTarget::All]).await.unwrap();
+        file
+    }
+
+    fn write(&self, index: usize, fill: u64) -> Write {
+        let write = write(inode(self.0[0]), self.0[index], fill, Vec::new());
+        Write { tag: Tag { kind: Kind::Data, ..write.tag }, ..write }
+    }
+
+    async fn commit(&self, disk: &PulsarDisk, operation: Operation) {
+        let _token = disk.acquire(&[(inode(self.0[0]), Mode::Exclusive)]).await.unwrap();
+        disk.commit(operation).unwrap();
+    }
+
+    pub(crate) async fn change(&self, disk: &PulsarDisk, index: usize, fill: u64) {
+        self.commit(disk, one(self.write(index, fill))).await;
+    }
+
+    /// Reads all blocks, and returns the sum of their numbers and how many were not in memory.
+    pub(crate) async fn read(&self, disk: &dyn Disk) -> (u64, usize) {
+        let object = inode(self.0[0]);
+        let _token = disk.acquire(&[(object, Mode::Shared)]).await.unwrap();
+        let missing = self.0[1..].iter().filter(|block| disk.try_read(object, **block).is_none()).count();
+        (disk.read_many(object, &self.0).await.unwrap().iter().map(number).sum(), missing)
+    }
+}
+
+/// The first node has slept through a change by the second.
+async fn after_a_change() -> (World, File) {
+    let world = World::new(3, 4 * REGION, 1).await;
+    let file = File::new(&world.disk(1)).await;
+    file.change(&world.disk(2), 1, 1).await;
+    (world, file)
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_changed_blocks_are_read_again() {
+    let (world, file) = after_a_change().await;
+    assert_eq!(world.disk(1).try_read(inode(file.0[0]), file.0[2]), None, "it sleeps");
+    file.change(&world.disk(3), 2, 10).await;
+    file.commit(&world.disk(2), one(Write { content: Content::Free, ..file.write(3, 0) })).await;
+    assert_eq!(file.read(&world.disk(1)).await, (11, 3));
+    file.change(&world.disk(3), 4, 100).await;
+    assert_eq!(file.read(&world.disk(1)).await, (111, 2), "a free block never sleeps");
+    world.check();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_writer_ends_all_sleep() {
+    let (mut world, file) = after_a_change().await;
+    world.disk(2).flush(&[FlushTarget::All]).await.unwrap();
+    world.down(2);
+    world.recovered().await;
+    assert_eq!(file.read(&world.disk(1)).await, (1, 7));
+}
+
+#[tokio::test(start_paused = true)]
+async fn distrust_reaches_sleeping_blocks() {
+    let (world, file) = after_a_change().await;
+    world.disk(2).distrust(inode(file.0[0]));
+    assert_eq!(file.read(&world.disk(1)).await, (1, 7));
+}
+
+/// The second node gets its token before the cluster has the level, and so notes no changes.
+#[tokio::test(start_paused = true)]
+async fn changes_below_the_level_count() {
+    let world = World::at(Level::HOLDS, 3, 4 * REGION, 1, sld::Options::default()).await;
+    let file = File::new(&world.disk(1)).await;
+    file.change(&world.disk(2), 1, 1).await;
+    world.group.change(|config| config.level = Level::SHARING);
+    world.recovered().await;
+    assert_eq!(file.read(&world.disk(1)).await, (1, 7));
+    file.change(&world.disk(2), 1, 2).await;
+    assert_eq!(file.read(&world.disk(1)).await, (2, 1));
+}
+
+/// The block of a freed inode becomes a new one, without any message.
+#[tokio::test(start_paused = true)]
+async fn a_reused_inode_wakes_nothing() {
+    let world = World::new(3, 4 * REGION, 1).await;
+    let (owner, file) = (world.disk(1), File::new(&world.disk(1)).await);
+    assert_eq!(file.read(&world.disk(2)).await, (0, 7));
+    let writes = (0..8).map(|index| Write { content: Content::Free, ..file.write(index, 0) }).collect();
+    file.commit(&owner, Operation { writes, ..Operation::new() }).await;
+    owner.flush(&[FlushTarget::All]).await.unwrap();
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    for (index, block) in file.0.iter().enumerate() {
+        assert_eq!(owner.alloc(if index == 0 { Use::Meta } else { Use::Data }, Some(*block), 1).await.unwrap().start, *block);
+    }
+    let token = owner.adopt(inode(file.0[0]));
+    let writes = (0..8).map(|index| Write { content: Content::Data(page(1)), ..file.write(index, 0) }).collect();
+    owner.commit(Operation { writes, ..Operation::new() }).unwrap();
+    drop(token);
+    assert_eq!(file.read(&world.disk(2)).await, (8, 7));
+}
