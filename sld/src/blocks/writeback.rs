@@ -284,6 +284,11 @@ impl WriteBack {
         self.versions.get(&own.or_else(|| self.runs.over(block, 1).max())?).map(|v| v.content_of(block))
     }
 
+    /// The level of an object's newest version. Its flush takes up to one round trip more than that.
+    pub fn depth_of(&self, object: ObjectId) -> u64 {
+        self.objects.get(&object).and_then(|o| self.versions.get(o.all.last()?)).map_or(0, |v| v.level)
+    }
+
     /// Whether any of these blocks has a version.
     pub fn touches(&self, blocks: Extent) -> bool {
         self.chains.range(blocks.start..blocks.end()).next().is_some()

@@ -14,6 +14,8 @@ use std::sync::Arc;
 const PORTION_BYTES: usize = 1 << 20;
 /// Maximum number of dirty bytes of a file that other nodes watch.
 const WATCHED_BYTES: usize = 8 << 20;
+/// A version of this level ends its object's turn. Renames between mirrors add levels far faster than a flush removes them.
+const TURN_DEPTH_MAX: u64 = 5;
 
 fn extent(write: &Write) -> Extent {
     Extent { start: write.block, len: write.len }
@@ -71,6 +73,7 @@ impl DiskShared {
         if self.node.is_stopped() {
             return Err(DiskError::Shutdown);
         }
+        let mut wanted = SmallVec::<[ObjectId; 2]>::new();
         let (generation, incarnation, is_held, stamped) = self.node.look(|t| {
             let mut stamped = None;
             for write in operation.writes.iter_mut().filter(|w| w.class == WriteClass::Times && !t.holder.is_stamped(w.object)) {
@@ -80,8 +83,10 @@ impl DiskShared {
             let is_held = objects.all(|writes| t.holder.writes(writes[0].object, writes[0].class.is_essential()));
             let hides_overwrites = self.node.options.planted == Some(Planted::HidesOverwrites);
             for write in operation.writes.iter().filter(|w| !(hides_overwrites && w.class == WriteClass::OverwrittenData)) {
-                t.holder.writes_blocks(write.object, extent(write));
+                t.holder.writes_blocks(write.object, extent(write), write.content == Content::Free);
             }
+            let objects = operation.writes.chunk_by(|a, b| a.object == b.object).map(|writes| writes[0].object);
+            wanted.extend(objects.filter(|object| t.holder.is_wanted(*object)));
             (t.holder.generation(), t.incarnation(), is_held, stamped)
         });
         let now = self.node.cluster.now();
@@ -114,6 +119,7 @@ impl DiskShared {
             if let Some(upcalls) = self.upcalls.get() {
                 upcalls.committed(&changed, CommitMark(state.wb.last_id().0), call);
             }
+            wanted.retain(|object| state.wb.depth_of(*object) >= TURN_DEPTH_MAX);
             self.tell_unsaved(state, &changed, true);
             self.tell_unsaved(state, &settled.saved, false);
             extents.iter().flat_map(|extent| extent.blocks()).for_each(|block| state.allocator.wrote(block, &mut outcome));
@@ -134,6 +140,7 @@ impl DiskShared {
         if let Some(object) = stamped {
             self.node.look(|t| t.holder.stamp(object, generation));
         }
+        wanted.into_iter().for_each(|object| self.node.look(|t| t.holder.end_turn(object)));
         if kick {
             self.kick.notify_one();
         }

@@ -172,11 +172,13 @@ impl DiskShared {
     /// Returns the structures to fetch again. A short turn would otherwise end while it reads a directory leaf by leaf.
     pub(super) fn granted(&self, object: ObjectId, missed: Option<Missed>) -> Vec<(ObjectId, BlockNo)> {
         let cache = &mut self.state.lock().cache;
-        let Some(Missed { since, extents }) = missed else {
+        let Some(Missed { since, changes }) = missed else {
             cache.drop_asleep(object);
             return Vec::new();
         };
-        cache.wake(object, since, &extents).into_iter().take(RENEWED_MAX).map(|block| (object, block)).collect()
+        // A freed block can change without the object's token, so only a pointer may bring it into the cache.
+        let most = if changes.has_frees { 0 } else { RENEWED_MAX };
+        cache.wake(object, since, &changes.extents).into_iter().take(most).map(|block| (object, block)).collect()
     }
 
     /// Caches the structures that came with a token. Call this under the `tokens` lock.

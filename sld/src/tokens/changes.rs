@@ -26,28 +26,41 @@ const WEIGHT_MAX: usize = OBJECTS_MAX.get() * EXTENTS_MAX;
 /// A list weighs as much as this many extents, besides its own.
 const LIST_WEIGHT: usize = 4;
 
+/// The blocks of one object that nodes have written or freed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Changes {
+    /// The blocks, in order. No extent touches the next.
+    pub extents: Vec<Extent>,
+    /// Whether any of them was freed, and so may have another use by now.
+    pub has_frees: bool,
+}
+
 /// The blocks that other nodes have written or freed since a node gave up a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Missed {
     /// The number of the grant that the node gave up.
     pub since: u64,
-    /// The blocks, in order.
-    pub extents: Vec<Extent>,
+    /// The blocks.
+    pub changes: Changes,
 }
 
-/// Adds blocks to sorted extents that do not touch each other. Returns false if the list has become too long.
-fn merge(list: &mut Vec<Extent>, blocks: Extent) -> bool {
-    let touched =
-        list.partition_point(|other| other.end() < blocks.start)..list.partition_point(|other| other.start <= blocks.end());
-    let start = list[touched.clone()].first().map_or(blocks.start, |first| first.start.min(blocks.start));
-    let end = list[touched.clone()].last().map_or(blocks.end(), |last| last.end().max(blocks.end()));
-    list.splice(touched, [Extent { start, len: end.index - start.index }]);
-    list.len() <= EXTENTS_MAX
+impl Changes {
+    /// Adds blocks. Returns false if the list has become too long.
+    fn add(&mut self, blocks: Extent, is_free: bool) -> bool {
+        let list = &mut self.extents;
+        let touched =
+            list.partition_point(|other| other.end() < blocks.start)..list.partition_point(|other| other.start <= blocks.end());
+        let start = list[touched.clone()].first().map_or(blocks.start, |first| first.start.min(blocks.start));
+        let end = list[touched.clone()].last().map_or(blocks.end(), |last| last.end().max(blocks.end()));
+        list.splice(touched, [Extent { start, len: end.index - start.index }]);
+        self.has_frees |= is_free;
+        list.len() <= EXTENTS_MAX
+    }
 }
 
 /// The blocks that this node has written or freed under each of its latest exclusive grants.
 #[derive(Clone)]
-pub(super) struct Written(LruCache<ObjectId, Vec<Extent>>);
+pub(super) struct Written(LruCache<ObjectId, Changes>);
 
 impl Default for Written {
     fn default() -> Self {
@@ -58,21 +71,21 @@ impl Default for Written {
 impl Written {
     /// Begins the list of a grant under which no operation has run yet.
     pub(super) fn begin(&mut self, object: ObjectId) {
-        self.0.put(object, Vec::new());
+        self.0.put(object, Changes::default());
     }
 
-    pub(super) fn add(&mut self, object: ObjectId, blocks: Extent) {
-        if self.0.get_mut(&object).is_some_and(|list| !merge(list, blocks)) {
+    pub(super) fn add(&mut self, object: ObjectId, blocks: Extent, is_free: bool) {
+        if self.0.get_mut(&object).is_some_and(|list| !list.add(blocks, is_free)) {
             self.end(object);
         }
     }
 
     pub(super) fn of(&self, object: ObjectId) -> &[Extent] {
-        self.0.peek(&object).map_or(&[], Vec::as_slice)
+        self.0.peek(&object).map_or(&[], |changes| &changes.extents)
     }
 
     /// Ends a list, and returns it if it is complete.
-    pub(super) fn end(&mut self, object: ObjectId) -> Option<Vec<Extent>> {
+    pub(super) fn end(&mut self, object: ObjectId) -> Option<Changes> {
         self.0.pop(&object)
     }
 }
@@ -87,7 +100,7 @@ struct Lists {
 
 impl Lists {
     fn weight(&self) -> usize {
-        self.of.values().map(|missed| LIST_WEIGHT + missed.extents.len()).sum()
+        self.of.values().map(|missed| LIST_WEIGHT + missed.changes.extents.len()).sum()
     }
 }
 
@@ -108,7 +121,7 @@ impl Sleepers {
     /// A node has given up the whole token of grant `seq`.
     pub(super) fn released(&mut self, object: ObjectId, node: NodeId, seq: u64) {
         let mut lists = self.take(object).filter(|lists| lists.unreported.is_none()).unwrap_or_default();
-        lists.of.insert(node, Missed { since: seq, extents: Vec::new() });
+        lists.of.insert(node, Missed { since: seq, changes: Changes::default() });
         self.keep(object, lists);
     }
 
@@ -122,9 +135,9 @@ impl Sleepers {
     }
 
     /// The holder of grant `seq` has reported all its changes.
-    pub(super) fn reported(&mut self, object: ObjectId, seq: u64, extents: &[Extent]) {
+    pub(super) fn reported(&mut self, object: ObjectId, seq: u64, report: &Changes) {
         let Some(mut lists) = self.take(object).filter(|lists| lists.unreported == Some(seq)) else { return };
-        lists.of.retain(|_, missed| extents.iter().all(|blocks| merge(&mut missed.extents, *blocks)));
+        lists.of.retain(|_, missed| report.extents.iter().all(|blocks| missed.changes.add(*blocks, report.has_frees)));
         lists.unreported = None;
         self.keep(object, lists);
     }
@@ -181,20 +194,20 @@ mod tests {
         Extent { start: BlockNo::new(MirrorId(mirror), index), len }
     }
 
-    fn apart(count: usize) -> Vec<Extent> {
-        (0..count as u32).map(|n| extent(1, 2 * n, 1)).collect()
+    fn apart(count: usize) -> Changes {
+        Changes { extents: (0..count as u32).map(|n| extent(1, 2 * n, 1)).collect(), has_frees: true }
     }
 
     proptest! {
         #[test]
         fn a_list_has_exactly_its_blocks(added in prop::collection::vec((1..3u32, 0..80u32, 1..9u32), 0..30)) {
-            let (mut list, mut model) = (Vec::new(), BTreeSet::new());
+            let (mut list, mut model) = (Changes::default(), BTreeSet::new());
             for (mirror, index, len) in added {
-                merge(&mut list, extent(mirror, index, len));
+                list.add(extent(mirror, index, len), false);
                 model.extend(extent(mirror, index, len).blocks());
             }
-            prop_assert!(list.iter().flat_map(|blocks| blocks.blocks()).eq(model));
-            prop_assert!(list.windows(2).all(|pair| pair[0].end() < pair[1].start));
+            prop_assert!(list.extents.iter().flat_map(|blocks| blocks.blocks()).eq(model));
+            prop_assert!(list.extents.windows(2).all(|pair| pair[0].end() < pair[1].start));
         }
     }
 
@@ -206,8 +219,8 @@ mod tests {
             assert_eq!(sleepers.granted(FILE, B, Mode::Exclusive, 2), None);
             report.into_iter().for_each(|seq| sleepers.reported(FILE, seq, &apart(3)));
             sleepers.released(FILE, B, 2);
-            assert_eq!(sleepers.granted(FILE, A, Mode::Shared, 3), is_known.then(|| Missed { since: 1, extents: apart(3) }));
-            assert_eq!(sleepers.granted(FILE, B, Mode::Shared, 4), Some(Missed { since: 2, extents: Vec::new() }));
+            assert_eq!(sleepers.granted(FILE, A, Mode::Shared, 3), is_known.then(|| Missed { since: 1, changes: apart(3) }));
+            assert_eq!(sleepers.granted(FILE, B, Mode::Shared, 4), Some(Missed { since: 2, changes: Changes::default() }));
         }
     }
 
@@ -216,14 +229,14 @@ mod tests {
         let (mut written, mut sleepers) = (Written::default(), Sleepers::default());
         for (count, is_kept) in [(EXTENTS_MAX, true), (EXTENTS_MAX + 1, false)] {
             written.begin(FILE);
-            apart(count).into_iter().for_each(|blocks| written.add(FILE, blocks));
+            apart(count).extents.into_iter().for_each(|blocks| written.add(FILE, blocks, false));
             sleepers.released(FILE, A, 1);
             sleepers.granted(FILE, B, Mode::Exclusive, 2);
             sleepers.reported(FILE, 2, &apart(count));
             assert_eq!([written.end(FILE).is_some(), sleepers.granted(FILE, A, Mode::Shared, 3).is_some()], [is_kept; 2]);
         }
         let full =
-            Lists { of: [A, B].map(|node| (node, Missed { since: 1, extents: apart(EXTENTS_MAX) })).into(), unreported: None };
+            Lists { of: [A, B].map(|node| (node, Missed { since: 1, changes: apart(EXTENTS_MAX) })).into(), unreported: None };
         (0..1000).for_each(|number| sleepers.keep(ObjectId::Inode(number), full.clone()));
         assert!(sleepers.weight <= WEIGHT_MAX && sleepers.objects.len() < 512);
         (1000..3000).for_each(|number| sleepers.released(ObjectId::Inode(number), A, 1));

@@ -36,7 +36,6 @@ use cluster::{BlockNo, Instant, NodeId, VecSet};
 use lru::LruCache;
 use mirror::REGION_BLOCKS;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::time::Duration;
 use turn::Turn;
 
 /// Maximum number of objects for which the node expects a change.
@@ -160,7 +159,6 @@ struct Entry {
     revoke: Option<Option<Mode>>,
     /// Set while the shell handles `Event::Revoke`: the mode that may stay.
     flushing: Option<Option<Mode>>,
-    flushing_since: Instant,
     open_elsewhere: bool,
     turn: Option<Box<Turn>>,
     /// Whether the master has said that a reader waits for this grant.
@@ -276,8 +274,8 @@ pub struct Holder {
     /// The last `Msg::Missed`, with the object and the number of its grant.
     missed: Option<((ObjectId, u64), Missed)>,
     written: Written,
-    /// Objects that this node had changed when other nodes took them, each with the time that its flush took.
-    changed: LruCache<ObjectId, Duration>,
+    /// Objects that this node had changed when other nodes took them.
+    changed: LruCache<ObjectId, ()>,
     contention: u64,
 }
 
@@ -350,8 +348,8 @@ impl Holder {
     }
 
     /// Notes blocks that an operation writes or frees, for the nodes that have them asleep.
-    pub fn writes_blocks(&mut self, object: ObjectId, blocks: Extent) {
-        self.written.add(object, blocks);
+    pub fn writes_blocks(&mut self, object: ObjectId, blocks: Extent, is_free: bool) {
+        self.written.add(object, blocks, is_free);
     }
 
     /// The blocks that this node has written or freed under its grant, as far as it knows. It knows none below `Level::SHARING`.
@@ -383,6 +381,11 @@ impl Holder {
         if let Some(e) = self.objects.get_mut(&object).filter(|_| generation == self.generation) {
             e.is_stamped = true;
         }
+    }
+
+    /// Ends a turn early. An operation must use the token, so that a revoke takes effect with its `done`.
+    pub fn end_turn(&mut self, object: ObjectId) {
+        self.objects.get_mut(&object).filter(|e| e.used()).into_iter().for_each(|e| e.turn = None);
     }
 
     /// The shell's answer to `Event::Turn`, once the time `until` has come.
@@ -507,7 +510,7 @@ impl Holder {
                 Mode::Exclusive => e.writer = false,
             }
             if let Some(turn) = &mut e.turn {
-                turn.used = self.now;
+                turn.note_use(self.now);
             }
             self.poll(object, out);
         }
@@ -604,7 +607,7 @@ impl Holder {
         }
         match msg {
             Msg::Carried { object, seq, .. } | Msg::CarriedMany { object, seq, .. } => {
-                self.carried = Some(((object, seq), msg.into_structures()))
+                self.carried = Some(((object, seq), msg.into_structures()));
             }
             Msg::Missed { object, seq, missed } => self.missed = Some(((object, seq), missed)),
             Msg::Grant { object, mode, seq, open_elsewhere, busy } => {
@@ -619,10 +622,12 @@ impl Holder {
                 (e.untold, e.is_wanted, e.has_reader, e.has_use) = (false, false, false, false);
                 e.revoke = None; // it was for an older grant, and the master has decided otherwise
                 e.owed = !e.queue.is_empty();
-                let flush = if mode == Mode::Exclusive { self.changed.pop(&object) } else { None };
+                if mode == Mode::Exclusive {
+                    self.changed.pop(&object);
+                }
                 let has_turn = e.owed || matches!(object, ObjectId::Inode(_)) && !e.is_prefetched;
                 let awaited = self.now.since(e.asked_at);
-                e.turn = has_turn.then(|| Box::new(Turn::begin(self.now, self.turns, awaited, flush.unwrap_or_default())));
+                e.turn = has_turn.then(|| Box::new(Turn::begin(self.now, self.turns, awaited)));
                 match object {
                     ObjectId::Region(mirror, region) => {
                         // Inodes that this node wants or holds must not be allocated either.
@@ -760,12 +765,12 @@ impl Holder {
             e.held = e.held.and_then(|h| keep.map(|k| k.min(h)));
             self.held_count -= usize::from(was.is_some() && e.held.is_none());
             if std::mem::take(&mut e.has_changed) && e.is_wanted {
-                self.changed.put(object, self.now.since(e.flushing_since));
+                self.changed.put(object, ());
             }
             let (seq, held, untold, is_wanted) = (e.seq, e.held, e.untold, e.is_wanted);
             asleep = (is_wanted && held.is_none() && self.level >= Level::SHARING).then_some(seq);
-            if let Some(extents) = self.written.end(object).filter(|_| is_wanted) {
-                self.send(object, Msg::Changed { object, seq, extents }, out);
+            if let Some(changes) = self.written.end(object).filter(|_| is_wanted) {
+                self.send(object, Msg::Changed { object, seq, changes }, out);
             }
             // If the master does not know of the token, it need not learn of its release. It asks if it must know.
             if was.is_some() && (!untold || self.opens.contains(&object)) {
@@ -829,7 +834,7 @@ impl Holder {
                         }
                         _ if e.held > keep => {
                             let keep = keep.filter(|_| !e.yields());
-                            (e.owed, e.revoke, e.flushing, e.flushing_since) = (false, Some(keep), Some(keep), self.now);
+                            (e.owed, e.revoke, e.flushing) = (false, Some(keep), Some(keep));
                             out.events.push(Event::Revoke { object, keep, generation: self.generation });
                         }
                         _ => {

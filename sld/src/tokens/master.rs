@@ -241,7 +241,7 @@ impl Master {
                 self.request(object, Waiting { node: from, mode: Mode::Shared, steal: true, is_prefetch: true }, out);
             }
             Msg::Carried { object, seq, .. } | Msg::CarriedMany { object, seq, .. } => {
-                self.carried = Some(((from, object, seq), msg.into_structures()))
+                self.carried = Some(((from, object, seq), msg.into_structures()));
             }
             Msg::Release { object, seq, keep, open, adopted, reserved } => {
                 let blocks = self.carried_by(from, object, seq, carried);
@@ -264,7 +264,7 @@ impl Master {
                 }
                 self.pass_on(object, &blocks, out);
             }
-            Msg::Changed { object, seq, extents } => self.sleepers.reported(object, seq, &extents),
+            Msg::Changed { object, seq, changes } => self.sleepers.reported(object, seq, &changes),
             Msg::Forget { object, seq, open } => {
                 self.release(from, object, seq, None, open);
                 self.pump(object, out);

@@ -7,9 +7,9 @@
 //!
 //! Excludes: byte-range locks (they have their own service), reliable delivery (`cluster::link`).
 
-use crate::api::{Extent, Mode, ObjectId};
+use crate::api::{Mode, ObjectId};
 use crate::blocks::packed::Packed;
-use crate::tokens::changes::Missed;
+use crate::tokens::changes::{Changes, Missed};
 use cluster::link::Weighed;
 use cluster::{BlockNo, Config, Epoch, Incarnation, MirrorId, NodeId, VecMap};
 use mirror::REGION_BLOCKS;
@@ -185,8 +185,8 @@ pub enum Msg {
         object: ObjectId,
         /// The number of the grant.
         seq: u64,
-        /// The blocks, in order.
-        extents: Vec<Extent>,
+        /// The blocks.
+        changes: Changes,
     },
     /// Master to holder, before a `Grant`: the node may wake all its sleeping blocks but these. Otherwise it must drop them all.
     Missed {
@@ -278,7 +278,7 @@ impl Weighed for Msg {
             Msg::Unreserve { blocks } => blocks.len() * 10,
             Msg::Carried { inode, .. } => inode.bytes(),
             Msg::CarriedMany { blocks, .. } => blocks.iter().map(|(_, block)| 20 + block.bytes()).sum(),
-            Msg::Changed { extents, .. } | Msg::Missed { missed: Missed { extents, .. }, .. } => extents.len() * 15,
+            Msg::Changed { changes, .. } | Msg::Missed { missed: Missed { changes, .. }, .. } => changes.extents.len() * 15,
             Msg::Reassert { tokens, opens, reserved, .. } => tokens.len() * 24 + opens.len() * 12 + reserved.len() * 10,
             _ => 0,
         }

@@ -5,6 +5,8 @@ use cluster::BlockNo;
 use cluster::config::Level;
 use mirror::{Kind, Tag};
 use sld::{Content, Disk, FlushTarget, Mode, Operation, PulsarDisk, Use, Write};
+use std::time::Duration;
+use tokio::time::sleep;
 
 /// A file whose first block is its inode.
 pub(crate) struct File(pub(crate) Vec<BlockNo>);
@@ -63,6 +65,25 @@ async fn only_changed_blocks_are_read_again() {
     world.check();
 }
 
+/// The second node changes more structures than travel with a token. It may also free one.
+#[tokio::test(start_paused = true)]
+async fn changed_structures_come_before_their_read() {
+    for has_free in [false, true] {
+        let world = World::new(3, 4 * REGION, 1).await;
+        let file = File::new(&world.disk(1)).await;
+        for node in [1, 2] {
+            let writes = file.0.iter().map(|block| write(inode(file.0[0]), *block, node as u64, Vec::new())).collect();
+            file.commit(&world.disk(node), Operation { writes, ..Operation::new() }).await;
+        }
+        if has_free {
+            file.commit(&world.disk(2), one(Write { content: Content::Free, ..file.write(7, 0) })).await;
+        }
+        drop(world.disk(1).acquire(&[(inode(file.0[0]), Mode::Shared)]).await.unwrap());
+        sleep(Duration::from_millis(100)).await;
+        assert_eq!(file.read(&world.disk(1)).await, if has_free { (14, 7) } else { (16, 0) });
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_dead_writer_ends_all_sleep() {
     let (mut world, file) = after_a_change().await;
@@ -101,7 +122,7 @@ async fn a_reused_inode_wakes_nothing() {
     let writes = (0..8).map(|index| Write { content: Content::Free, ..file.write(index, 0) }).collect();
     file.commit(&owner, Operation { writes, ..Operation::new() }).await;
     owner.flush(&[FlushTarget::All]).await.unwrap();
-    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    sleep(Duration::from_secs(1)).await;
     for (index, block) in file.0.iter().enumerate() {
         assert_eq!(owner.alloc(if index == 0 { Use::Meta } else { Use::Data }, Some(*block), 1).await.unwrap().start, *block);
     }

@@ -219,8 +219,9 @@ impl World {
                         node.loads.push(((MirrorId(m), r), load, None));
                     }
                     Event::Granted { object, missed } => {
-                        let is_unchanged =
-                            |(grant, _): &(u64, u64)| missed.as_ref().is_some_and(|m| m.since == *grant && m.extents.is_empty());
+                        let is_unchanged = |(grant, _): &(u64, u64)| {
+                            missed.as_ref().is_some_and(|m| m.since == *grant && m.changes.extents.is_empty())
+                        };
                         if let (Some((_, value)), ObjectId::Inode(p)) = (node.asleep.remove(&object).filter(is_unchanged), object)
                         {
                             assert!(node.fenced || self.disk.get(&BlockNo::unpack(p)) == Some(&value), "{id} wakes {object:?}");
@@ -388,7 +389,7 @@ impl World {
         let mut o = Outcome::default();
         let node = self.nodes.get_mut(&id).unwrap();
         node.tokens.holder.writes(inode(b), true);
-        node.tokens.holder.writes_blocks(inode(b), Extent { start: b, len: 1 });
+        node.tokens.holder.writes_blocks(inode(b), Extent { start: b, len: 1 }, false);
         node.dirty.insert(b, Some(self.values));
         node.allocator.wrote(b, &mut o);
         self.truth.insert(b, self.values);
@@ -429,7 +430,7 @@ impl World {
                             self.truth.remove(&b);
                             self.close(id, *object);
                             let node = self.nodes.get_mut(&id).unwrap();
-                            node.tokens.holder.writes_blocks(*object, Extent { start: b, len: 1 });
+                            node.tokens.holder.writes_blocks(*object, Extent { start: b, len: 1 }, true);
                             node.dirty.insert(b, None);
                         }
                         Kind::Free => {}

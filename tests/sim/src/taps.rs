@@ -22,6 +22,8 @@ pub(super) struct Taps {
     pub passes_one: bool,
     /// A node that has forgotten all its writes after these, as if somebody had reverted its machine.
     pub memory: Option<(NodeId, Vec<Completion>)>,
+    /// The number of requests for blocks that were in no cache. A server can answer them from its log, without its disk.
+    pub fetches: u64,
 }
 
 impl Taps {
@@ -137,6 +139,7 @@ impl Mirrors for Tapped<Arc<dyn Mirrors>> {
         self.inner.refused(mirror, claims)
     }
     fn read(&self, blocks: Vec<BlockNo>) -> BoxFuture<'static, Result<Vec<BlockRead>, MirrorError>> {
+        self.tap.taps.lock().fetches += 1;
         self.inner.read(blocks)
     }
     fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'static, Result<Vec<(Tag, Version)>, MirrorError>> {

@@ -116,6 +116,18 @@ fn busy_turns_end_sooner_for_a_reader() {
 }
 
 #[test]
+fn only_one_slow_operation_prolongs_a_turn() {
+    let (mut holder, mut out) = (after_first_use(Mode::Exclusive), Out::default());
+    holder.receive(MASTER, Msg::Revoke { object: FILE, seq: 1, keep: None }, &mut out);
+    let runs = |tens: &u64| {
+        let is_admitted = holder.try_acquire(&[(FILE, Mode::Exclusive)]);
+        holder.pass_time(Instant(tens * 10_000_000));
+        is_admitted.then(|| holder.done(0, FILE, Mode::Exclusive, &mut out)).is_some()
+    };
+    assert_eq!((1..10).take_while(runs).count(), 2);
+}
+
+#[test]
 fn only_readers_get_a_changed_token_whole() {
     for (has_reader, keep) in [(true, None), (false, Some(Mode::Shared))] {
         let (mut holder, mut out) = (after_first_use(Mode::Exclusive), Out::default());
@@ -127,6 +139,6 @@ fn only_readers_get_a_changed_token_whole() {
         holder.check_turn(FILE, until, &mut out);
         assert_eq!(out.events, [Event::Turn { object: FILE, until }, Event::Revoke { object: FILE, keep, generation: 0 }]);
         holder.flushed(0, FILE, Vec::new(), &mut out);
-        assert_eq!((matches!(out.sends[..], [(_, Msg::Yield { .. })]), holder.held(FILE)), (has_reader, keep));
+        assert_eq!((matches!(out.sends[..], [.., (_, Msg::Yield { .. })]), holder.held(FILE)), (has_reader, keep));
     }
 }

@@ -1,12 +1,12 @@
 //! The turn that follows a grant. A system call sends several requests, and each would otherwise wait for the token again.
 //!
 //! One rule holds in both modes: a revoke waits while operations keep using the token, but only until the turn's end.
+//!
+//! The length does not follow the time of the last flush. Each rename can add a round trip to that flush, so both would keep growing.
 
 use cluster::Instant;
 use std::time::Duration;
 
-/// No flush makes a turn longer than this.
-const LENGTH_MAX: Duration = Duration::from_millis(100);
 /// A turn outlasts a pause of this part of the wait for its grant. The longer the wait, the more a lost turn costs.
 const PAUSE_SHARE: u32 = 8;
 
@@ -44,24 +44,32 @@ pub(super) struct Turn {
     began: Instant,
     /// The pause between two operations that ends the turn.
     pause: Duration,
-    /// The time that the token's last flush took. Slow disks would get little done in a shorter turn.
-    flush: Duration,
     /// The end of the last operation.
-    pub(super) used: Instant,
+    used: Instant,
+    /// Whether an operation has taken longer than a pause.
+    has_waited: bool,
     /// Whether the shell's timer runs.
     pub(super) has_timer: bool,
 }
 
 impl Turn {
     /// Begins the turn of a grant that the node has `awaited` for this long.
-    pub(super) fn begin(now: Instant, times: TurnTimes, awaited: Duration, flush: Duration) -> Turn {
+    pub(super) fn begin(now: Instant, times: TurnTimes, awaited: Duration) -> Turn {
         let pause = (awaited / PAUSE_SHARE).min(times.brief / 2).max(times.pause);
-        Turn { began: now, pause, flush: flush.min(LENGTH_MAX), used: now, has_timer: false }
+        Turn { began: now, pause, used: now, has_waited: false, has_timer: false }
+    }
+
+    /// Notes the end of an operation. The first slow one does not count, because one read of a slow disk outlasts a turn.
+    pub(super) fn note_use(&mut self, now: Instant) {
+        let took = now.since(std::mem::replace(&mut self.used, now));
+        if took > self.pause && !std::mem::replace(&mut self.has_waited, true) {
+            self.began = self.began + took;
+        }
     }
 
     /// When the turn ends, unless another operation comes first.
     pub(super) fn end(&self, length: Duration, is_in_use: bool) -> Instant {
-        let latest = self.began + length.max(self.flush);
+        let latest = self.began + length;
         if is_in_use { latest } else { latest.min(self.used + self.pause) }
     }
 }

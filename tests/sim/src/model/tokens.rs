@@ -111,8 +111,20 @@ impl State {
 /// Two states are equal if their debug output is equal, because the cores print their whole state.
 impl Hash for State {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        let State { nodes, wires, broken, config, recovered, finished, breaks, deaths, granted, has_yielded, has_overtaken, has_woken } =
-            self;
+        let State {
+            nodes,
+            wires,
+            broken,
+            config,
+            recovered,
+            finished,
+            breaks,
+            deaths,
+            granted,
+            has_yielded,
+            has_overtaken,
+            has_woken,
+        } = self;
         let rest = (broken, recovered, finished, breaks, deaths, granted, has_yielded, has_overtaken, has_woken, config.level);
         hash_text(state, format_args!("{nodes:?}{wires:?}{}{rest:?}", config.epoch));
     }
@@ -160,14 +172,14 @@ impl TokenModel {
                             node.cached.get_or_insert(Cached { is_current: true, asleep: None });
                             has_written |= node.tokens.holder.writes(OBJECT, true);
                             if mode == Mode::Exclusive && !self.hides_changes {
-                                node.tokens.holder.writes_blocks(OBJECT, BLOCK);
+                                node.tokens.holder.writes_blocks(OBJECT, BLOCK, false);
                             }
                             state.granted = state.granted.saturating_add(1).min(9);
                         }
                     }
                     Event::Revoke { object, keep, generation } => node.flushing.push_back((object, keep, generation)),
                     Event::Granted { missed, .. } => {
-                        let unchanged = missed.filter(|missed| missed.extents.is_empty()).map(|missed| missed.since);
+                        let unchanged = missed.filter(|missed| missed.changes.extents.is_empty()).map(|missed| missed.since);
                         let woken = node.cached.filter(|cached| cached.asleep.is_some() && cached.asleep == unchanged);
                         node.cached = woken.map(|cached| Cached { asleep: None, ..cached });
                         state.has_woken |= woken.is_some();

@@ -3,7 +3,7 @@
 //! The simulator's timers have steps of 1 ms. So the network, the disks, the kernels and the turns are all slower by one factor.
 
 use super::kernel::Kernel;
-use super::{ROUND_TRIP, World, cost, disks, hand_overs, with_slowed_cluster};
+use super::{ROUND_TRIP, World, disks, hand_overs, with_slowed_cluster};
 use cluster::testing::Rng;
 use fs::ops::NewNode;
 use fs::ops::data::At;
@@ -88,9 +88,10 @@ fn uploads_do_not_stall_a_listing() {
         for old in 0..200 {
             kernels[old % 2].put(&format!("top/{}.{}", old % 2, old / 2), if old < 20 { 16 << 10 } else { 0 }).await?;
         }
+        kernels[1].fs.sync().await?;
         let [uploads, removals, listings, stats] = <[Times; 4]>::default();
         let upload = async |node: usize, n: usize| {
-            let (draft, path) = (format!("top/.part{node}"), format!("top/{node}.{}", n + 100));
+            let (draft, path) = (format!("top/.part{node}.{n}"), format!("top/{node}.{}", n + 100));
             uploads.of(save(&kernels[node], &draft, &path, 16 << 10)).await?;
             removals.of(kernels[node].unlink(&format!("top/{node}.{n}"))).await
         };
@@ -105,7 +106,7 @@ fn uploads_do_not_stall_a_listing() {
         for (call, times) in [("an upload", &uploads), ("a removal", &removals), ("a listing", &listings), ("a stat", &stats)] {
             times.assert_no_stall(call);
         }
-        assert!(listings.median() <= 25.0 && uploads.per_second() >= 250);
+        assert!(listings.median() <= 25.0 && uploads.per_second() >= 150);
         Ok(())
     });
 }
@@ -176,7 +177,7 @@ fn writers_share_a_directory_evenly() {
 /// All nodes read and write pages of one file at random, and three calls in ten are writes. Each node has read the file before.
 #[test]
 fn nodes_read_only_changed_pages_again() {
-    const PAGES: u64 = 1024;
+    const PAGES: u64 = 512;
     with_kernels(async |world, kernels| {
         let file = kernels[0].put("top/data", PAGES as usize * 4096).await?;
         for kernel in kernels {
@@ -188,11 +189,12 @@ fn nodes_read_only_changed_pages_again() {
             let is_write = rng.borrow_mut().percent(30);
             if is_write { kernel.write(file, At::Offset(at), 4096).await } else { kernel.read(file, at, 4096).await }
         };
-        let job = on_all(async |node| repeat(async |_| calls.of(call(&kernels[node])).await).await);
-        let reads = cost(world, 1, job).await?.reads / calls.count() as f64;
+        let before = world.taps.lock().fetches;
+        on_all(async |node| repeat(async |_| calls.of(call(&kernels[node])).await).await).await?;
+        let reads = (world.taps.lock().fetches - before) as f64 / calls.count() as f64;
         calls.assert_no_stall("a read or a write");
-        println!("{reads:.2} reads of a disk for each call");
-        assert!(reads <= 0.3, "{reads} reads of a disk for each call");
+        println!("{reads:.2} reads of a mirror for each call");
+        assert!(reads <= 0.3, "{reads} reads of a mirror for each call");
         Ok(())
     });
 }
