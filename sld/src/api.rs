@@ -414,8 +414,8 @@ pub trait Disk: Any + Send + Sync {
     }
 
     /// Allocates up to `count` contiguous blocks, but at least 1. They begin at `near` if it is free, otherwise close to
-    /// it, preferably in the same mirror. Mirrors unreachable are not used. The allocation becomes durable only when
-    /// something is written to the blocks. Give unused blocks back with `unalloc`.
+    /// it, preferably in the same mirror. A large file changes its mirror every few MiB. Mirrors unreachable are not used. The
+    /// allocation becomes durable only when something is written to the blocks. Give unused blocks back with `unalloc`.
     fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>>;
 
     /// Like `alloc`, but may also take the last blocks, which a file system with snapshots keeps for removals.

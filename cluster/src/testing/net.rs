@@ -96,6 +96,8 @@ struct NetState {
     sequence: u64,
     next_session: u64,
     counts: VecMap<Channel, Count>,
+    /// The bytes that each node has received.
+    received: VecMap<NodeId, u64>,
     /// A running hash of all deliveries, to compare two runs of a seed.
     trace: u64,
 }
@@ -217,6 +219,7 @@ impl SimNet {
                 sequence: 0,
                 next_session: 1,
                 counts: VecMap::new(),
+                received: VecMap::new(),
                 trace: 0xcbf2_9ce4_8422_2325,
             }),
             wake: Arc::new(Notify::new()),
@@ -391,9 +394,17 @@ impl SimNet {
         self.shared.state.lock().counts.get(&channel).copied().unwrap_or_default()
     }
 
+    /// The bytes that a node has received since the last [`SimNet::reset_counts`].
+    #[must_use]
+    pub fn received_by(&self, node: NodeId) -> u64 {
+        self.shared.state.lock().received.get(&node).copied().unwrap_or_default()
+    }
+
     /// Sets all counts to zero.
     pub fn reset_counts(&self) {
-        self.shared.state.lock().counts.clear();
+        let mut state = self.shared.state.lock();
+        state.counts.clear();
+        state.received.clear();
     }
 
     /// A hash of all deliveries so far, with their time, place and contents. Two runs of one seed have the same hash.
@@ -631,6 +642,7 @@ impl NetState {
         }
         let Some(node) = self.nodes.get(&to) else { return calls };
         if let Some(receiver) = node.receivers.get(&channel) {
+            *self.received.entry(to).or_default() += message.len() as u64;
             let count = self.counts.entry(channel).or_default();
             count.messages += 1;
             count.bytes += message.len() as u64;

@@ -21,13 +21,15 @@
 //! - When a region is handed over, the list of its blocks that are not durable yet goes with it (`reserved`).
 //! - No block of a `withheld` mirror is allocated before the allocator has entered a later revision.
 //!
-//! Excludes: special places (`wishes`), the blocks for removals (`floor`), requests for leases (the shell), the freeing of blocks
-//! (`writeback`).
+//! Excludes: special places (`wishes`), the turns of a large file between mirrors (`streams`), the blocks for removals (`floor`),
+//! requests for leases (the shell), the freeing of blocks (`writeback`).
 
 mod floor;
+mod streams;
 mod wishes;
 
 pub use floor::{floor_of, has_floor};
+pub use streams::{Peers, STRIDE};
 
 use crate::api::{Extent, Mode, Use};
 use crate::tokens::holder::Forgotten;
@@ -35,6 +37,7 @@ use cluster::{BlockNo, MirrorId, Revision, VecSet};
 use mirror::{REGION_BLOCKS, Space};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
+use streams::Streams;
 
 /// Maximum number of regions to keep for each use. Beyond that, the regions with the fewest free blocks are released.
 pub const REGIONS_MAX: usize = 8;
@@ -201,6 +204,7 @@ pub struct Allocator {
     questions: BTreeMap<BlockNo, Vec<Question>>,
     /// The file that grew last is at the end.
     growing: VecDeque<Growing>,
+    streams: Streams,
     /// Whether each region serves both uses, because one of them can get no region.
     shared: bool,
     is_compact: bool,
@@ -232,9 +236,8 @@ fn join(region: RegionId, i: u32) -> BlockNo {
 }
 
 impl Allocator {
-    /// Allocates up to `count` blocks: from `near` on if it is free, otherwise close to it. Returns `None` if no region
-    /// for this use has free blocks.
-    pub fn alloc(&mut self, use_: Use, mut near: Option<BlockNo>, count: u32) -> Option<Extent> {
+    /// Like `alloc`, without regard to streams.
+    fn alloc_near(&mut self, use_: Use, mut near: Option<BlockNo>, count: u32) -> Option<Extent> {
         let count = count.clamp(1, REGION_BLOCKS);
         // If data is allocated after other data, a file grows.
         let end = near.map(split).filter(|(id, _)| use_ == Use::Data && self.use_of(*id) == Some(Use::Data));
@@ -812,8 +815,9 @@ impl Allocator {
 
     /// Forgets everything except the state of the mirrors.
     pub fn reset(&mut self) {
-        let Allocator { next_load, is_compact, has_floor, away, revision, withheld, homes, .. } = std::mem::take(self);
-        *self = Allocator { next_load, is_compact, has_floor, away, revision, withheld, homes, ..Allocator::default() };
+        let Allocator { next_load, is_compact, has_floor, away, revision, withheld, homes, streams, .. } = std::mem::take(self);
+        let streams = streams.reset();
+        *self = Allocator { next_load, is_compact, has_floor, away, revision, withheld, homes, streams, ..Allocator::default() };
     }
 
     /// Like `reset`, but keeps the blocks that the write-behind has. Call this when the node has lost its tokens.

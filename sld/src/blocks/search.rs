@@ -20,7 +20,7 @@ use super::allocator::RegionId;
 use crate::calls::Cause;
 use cluster::{Revision, VecMap};
 
-/// For windows, a file system takes mirrors from the pool until it has this many free blocks: 8 GiB.
+/// For wishes, a file system takes mirrors from the pool until it has this many free blocks: 8 GiB.
 const SPARE_MAX: u64 = 2 << 20;
 /// It never takes more than one part in this many of the pool's room.
 const SPARE_SHARE: u64 = 8;
@@ -95,7 +95,7 @@ pub enum Found {
     Something,
     /// The mirrors within reach have nothing for this step. A wait also has this result.
     Nothing,
-    /// No region suits a window, although the mirrors have this many free blocks.
+    /// No region suits a wish, although the mirrors have this many free blocks.
     Scraps(u64),
     /// The step has not asked for all regions.
     Unsure,

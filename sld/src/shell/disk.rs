@@ -104,6 +104,8 @@ pub(super) struct State {
     pub(super) syncs_until: cluster::Instant,
     /// Until this time, the node asks for no region for windows.
     pub(super) windows_from: cluster::Instant,
+    /// Until this time, no stream waits for a region with other peers.
+    pub(super) streams_from: cluster::Instant,
     pub(super) handovers: Handovers,
     pub(super) gate: Gate,
 }
@@ -157,6 +159,7 @@ impl DiskShared {
                 hastened: cluster::Instant(0),
                 syncs_until: cluster::Instant(0),
                 windows_from: cluster::Instant(0),
+                streams_from: cluster::Instant(0),
                 handovers: Handovers::default(),
                 gate: Gate::default(),
             }),
@@ -734,7 +737,7 @@ impl Disk for PulsarDisk {
 
     fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>> {
         let goal = if self.purpose == Purpose::Repair { Goal::Repair } else { Goal::Blocks };
-        Box::pin(self.shared.search(goal, Wanted::Blocks { use_, near, count }))
+        Box::pin(self.shared.alloc(goal, use_, near, count))
     }
 
     fn alloc_for_removal(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>> {
@@ -743,7 +746,7 @@ impl Disk for PulsarDisk {
     }
 
     fn try_alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent> {
-        self.shared.try_alloc(use_, near, count)
+        self.shared.lacks_peers(use_, near, count).is_none().then(|| self.shared.try_alloc(use_, near, count))?
     }
 
     fn alloc_beside(&self, use_: Use, inode: BlockNo, near: BlockNo, count: u32) -> Option<Extent> {

@@ -5,12 +5,54 @@ use super::fetch::disk_error;
 use super::lease::{Asking, Lease, PATIENCE};
 use super::search::Wanted;
 use crate::api::{DiskError, Extent, InWindow, ObjectId, Use};
+use crate::blocks::allocator::STRIDE;
 use crate::blocks::search::{Found, Goal, Search};
-use cluster::{BLOCK_SIZE, BlockNo, MirrorId};
+use cluster::config::{PoolCommand, Step};
+use cluster::{BLOCK_SIZE, BlockNo, Command, Instant, MirrorId};
 use mirror::{REGION_BLOCKS, Space};
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+/// The pause after a wish has failed.
+const REST: Duration = PATIENCE.saturating_mul(5);
+/// A stream asks this many mirrors for a region, before it asks all.
+const NEWEST_MAX: usize = 2;
 
 impl DiskShared {
+    /// Allocates blocks anywhere. A stream first waits a moment for a region with other peers, because a program fills the
+    /// write-behind faster than a lease arrives.
+    pub(super) async fn alloc(
+        self: &Arc<Self>,
+        goal: Goal,
+        use_: Use,
+        near: Option<BlockNo>,
+        count: u32,
+    ) -> Result<Extent, DiskError> {
+        if let Some(mirror) = self.lacks_peers(use_, near, count) {
+            self.state.lock().streams_from = self.node.cluster.now() + REST;
+            let (disk, (done, is_done)) = (self.clone(), oneshot::channel::<()>());
+            self.node.spawn(async move {
+                let _done = done;
+                let _ = timeout(3 * PATIENCE, disk.search(Goal::Wish, Wanted::OtherPeers(mirror))).await;
+                disk.give_back_surplus();
+                let mut state = disk.state.lock();
+                if state.allocator.has_other_peers(mirror) {
+                    state.streams_from = Instant(0);
+                }
+            });
+            let _ = timeout(PATIENCE, is_done).await;
+        }
+        self.search(goal, Wanted::Blocks { use_, near, count }).await
+    }
+
+    /// The mirror of the stream that this allocation continues, if the stream should ask for a region with other peers.
+    pub(super) fn lacks_peers(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<MirrorId> {
+        let (near, state) = (near.filter(|_| use_ == Use::Data)?, self.state.lock());
+        (state.allocator.lacks_peers(use_, near, count) && self.node.cluster.now() >= state.streams_from).then_some(near.mirror)
+    }
+
     pub(super) fn alloc_beside(self: &Arc<Self>, use_: Use, inode: BlockNo, near: BlockNo, count: u32) -> Option<Extent> {
         let mut state = self.state.lock();
         let dirty = if use_ == Use::Meta { 0 } else { state.wb.bytes_of(ObjectId::Inode(inode.pack())) };
@@ -43,13 +85,13 @@ impl DiskShared {
         }
         let extent = self.wish(wanted).await;
         if extent.is_none() {
-            self.state.lock().windows_from = self.node.cluster.now() + 5 * PATIENCE;
+            self.state.lock().windows_from = self.node.cluster.now() + REST;
         }
         extent
     }
 
     async fn wish(self: &Arc<Self>, wanted: Wanted) -> Option<Extent> {
-        let found = tokio::time::timeout(PATIENCE, self.search(Goal::Wish, wanted)).await;
+        let found = timeout(PATIENCE, self.search(Goal::Wish, wanted)).await;
         self.give_back_surplus();
         found.ok()?.ok()
     }
@@ -58,6 +100,47 @@ impl DiskShared {
         let space = self.node.mirrors.space(mirror).await.map_err(disk_error)?;
         let space = self.seen_by(search, |own| own.above_floor(space));
         self.lease_among(&[(mirror, space)], use_, None, Asking::Ahead, search).await
+    }
+
+    /// Leases a region in a home whose peers differ from those of a mirror. The pool may grow only if it would add such a home.
+    pub(super) async fn lease_for_stream(self: &Arc<Self>, mirror: MirrorId, search: &mut Search) -> Result<Lease, DiskError> {
+        let config = self.config();
+        let (mut others, are_here) = self.homes(&config);
+        let own = others.get(&mirror).cloned();
+        others.retain(|_, peers| !peers.is_empty() && Some(&*peers) != own.as_ref());
+        let would_help = || {
+            let Some(Command::Pool(PoolCommand::Steps(_, steps))) = cluster::planner::growth(&config, self.fs) else {
+                return false;
+            };
+            steps.iter().any(|step| {
+                let Step::AddMirror { areas, .. } = step else { return false };
+                let (peers, is_here) = self.peers_on(&config, areas.iter().map(|(disk, _)| *disk));
+                is_here >= are_here && !peers.is_empty() && Some(peers) != own
+            })
+        };
+        if others.is_empty() && !would_help() {
+            return Ok(Found::Nothing.into());
+        }
+        // The newest mirrors usually have room. Then the cost does not depend on the number of mirrors.
+        for home in others.keys().rev().take(NEWEST_MAX) {
+            let space = self.node.mirrors.space(*home).await.map_err(disk_error)?;
+            let space = self.seen_by(search, |own| own.above_floor(space));
+            if let lease @ Lease { found: Found::Something, .. } = self.lease_roomy(vec![(*home, space)], search).await? {
+                return Ok(lease);
+            }
+        }
+        let (mut spaces, late) = self.open_spaces(search).await?;
+        let scraps = Found::Scraps(spaces.iter().map(|(_, space)| space.free).sum());
+        spaces.retain(|(mirror, _)| others.contains_key(mirror));
+        let lease = self.lease_roomy(spaces, search).await?;
+        let is_in_vain = late.is_none() && matches!(lease.found, Found::Nothing | Found::Unsure);
+        Ok(if is_in_vain && would_help() { scraps.into() } else { lease })
+    }
+
+    /// Leases a region for data that no node has, and that is worth a fragment.
+    async fn lease_roomy(self: &Arc<Self>, mut spaces: Vec<(MirrorId, Space)>, search: &mut Search) -> Result<Lease, DiskError> {
+        spaces.iter_mut().for_each(|(_, space)| space.offers.retain(|(_, free)| *free >= 2 * STRIDE));
+        self.lease_among(&spaces, Use::Data, None, Asking::Ahead, search).await
     }
 
     pub(super) async fn lease_for_window(self: &Arc<Self>, place: InWindow, search: &mut Search) -> Result<Lease, DiskError> {

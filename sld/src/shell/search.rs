@@ -26,6 +26,8 @@ pub(super) enum Wanted {
     Window { place: InWindow, count: u32 },
     /// A region in one mirror, for later allocations.
     Region { use_: Use, mirror: MirrorId },
+    /// A region for a stream, with other peers than those of this mirror.
+    OtherPeers(MirrorId),
 }
 
 impl DiskShared {
@@ -131,7 +133,7 @@ impl DiskShared {
                 .or_else(|| self.used(self.state.lock().allocator.for_goal(goal, |own| own.alloc(use_, near, count)))),
             Wanted::Blocks { use_, near, count } => self.try_alloc(use_, near, count),
             Wanted::Window { place, count } => self.used(self.state.lock().allocator.alloc_in_window(place, count)),
-            Wanted::Region { .. } => None,
+            Wanted::Region { .. } | Wanted::OtherPeers(_) => None,
         }
     }
 
@@ -140,6 +142,7 @@ impl DiskShared {
             Wanted::Blocks { use_, near, .. } => self.lease_one(use_, near.map(|near| near.mirror), asking, search).await,
             Wanted::Window { place, .. } => self.lease_for_window(place, search).await,
             Wanted::Region { use_, mirror } => self.lease_in(use_, mirror, search).await,
+            Wanted::OtherPeers(mirror) => self.lease_for_stream(mirror, search).await,
         }
     }
 

@@ -28,6 +28,8 @@ pub mod seats;
 pub mod snapshots;
 pub mod stack;
 pub mod stores;
+#[cfg(test)]
+mod streams;
 pub mod sweep;
 mod taps;
 mod terms;

@@ -263,3 +263,56 @@ fn only_removals_pass_the_floor() {
     );
     assert_eq!(len(allocator.for_goal(Goal::Removal, |own| own.alloc(Use::Data, None, 9))), Some(4));
 }
+
+/// A node with an empty region in each of these homes, which are given by their peers.
+fn with_peers(peers: &[u32]) -> Allocator {
+    let mut allocator = Allocator::default();
+    allocator.set_compact(true);
+    (1..=peers.len() as u32).for_each(|mirror| lease_empty(&mut allocator, mirror, Use::Data));
+    allocator.set_peers((1..).map(MirrorId).zip(peers.iter().map(|peer| Peers::from([cluster::NodeId(*peer)]))).collect());
+    allocator
+}
+
+/// Lets files grow in turn, by 32 MiB each. Returns their fragments.
+fn stream<const FILES: usize>(allocator: &mut Allocator, count: u32) -> [Vec<Extent>; FILES] {
+    let mut files = [const { Vec::<Extent>::new() }; FILES];
+    for _ in 0..8 * STRIDE / count {
+        for file in &mut files {
+            let next = allocator.alloc(Use::Data, file.last().map(|last| last.end()), count).unwrap();
+            match file.last_mut().filter(|last| last.end() == next.start) {
+                Some(last) => last.len += next.len,
+                None => file.push(next),
+            }
+        }
+    }
+    allocator.check_invariants();
+    files
+}
+
+#[test]
+fn a_stream_alternates_between_its_peers() {
+    let [file] = stream(&mut with_peers(&[2, 3]), 256);
+    let places = Vec::from_iter(file.iter().map(|run| (run.start.mirror.0, run.start.index / STRIDE, run.len / STRIDE)));
+    assert_eq!(places, [(1, 0, 1), (2, 0, 2), (1, 1, 2), (2, 2, 2), (1, 3, 1)]);
+}
+
+#[test]
+fn only_a_gain_costs_a_fragment() {
+    assert_eq!(stream(&mut with_peers(&[2, 2]), 256).map(|file| file.len()), [1]);
+    // The files begin in the same region, and one of them moves.
+    let files: [_; 2] = stream(&mut with_peers(&[2, 3]), 256);
+    assert!(files.iter().all(|file| file.last().unwrap().len >= 4 * STRIDE), "{files:?}");
+}
+
+#[test]
+fn a_stream_misses_other_peers() {
+    let mut allocator = with_peers(&[2, 2, 3]);
+    allocator.gone((MirrorId(3), 0));
+    let first = allocator.alloc(Use::Data, None, 256).unwrap();
+    assert!(!allocator.lacks_peers(Use::Data, first.end(), 256));
+    let last = (0..3).fold(first, |last, _| allocator.alloc(Use::Data, Some(last.end()), 256).unwrap());
+    assert!(allocator.lacks_peers(Use::Data, last.end(), 256));
+    lease_empty(&mut allocator, 3, Use::Data);
+    assert!(!allocator.lacks_peers(Use::Data, last.end(), 256));
+    assert_eq!(allocator.alloc(Use::Data, Some(last.end()), 256).unwrap().start.mirror, MirrorId(3));
+}
