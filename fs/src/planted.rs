@@ -3,6 +3,7 @@
 /// A rule that a test can break.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bug {
+    UnorderedRecords,
     RecordBeforeCopy,
     RecordBeforePointer,
     OverwriteBeforeRecord,

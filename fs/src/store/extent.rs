@@ -15,6 +15,7 @@ use super::history::Record;
 use super::inode::Inode;
 use super::transaction::{Source, Transaction};
 use crate::error::{FsError, Result};
+use crate::planted::{self, Bug};
 use bytes::Bytes;
 use cluster::BlockNo;
 use sld::{After, Extent, WriteId};
@@ -195,27 +196,27 @@ pub(crate) async fn replace(
     let before: BTreeMap<u64, Run> = old.iter().map(|run| (run.at, *run)).collect();
     let mut written = Vec::new();
     // Write records that appear or grow first, then those that shrink, and remove records last. So every block that the
-    // file keeps has a record, whatever part of the change is durable.
+    // file keeps has a record, whatever part of the change is durable. A key hides the rest of the record before it, so keys
+    // appear from right to left, and go from left to right.
     let is_shrunk = |run: &Run| before.get(&run.at).is_some_and(|old| old.start == run.start && old.len > run.len);
     let is_same = |run: &Run| before.get(&run.at) == Some(run);
-    for run in next.iter().filter(|run| !is_same(run) && !is_shrunk(run)) {
-        written.push(btree::insert(tx, inode, run.at, &run.record().encode(), 0, after).await?);
-    }
-    let shrinking: Vec<&Run> = next.iter().filter(|run| !is_same(run) && is_shrunk(run)).collect();
-    if !shrinking.is_empty() {
-        let edges = edges(tx, inode, after, &written);
-        for run in shrinking {
-            written.push(btree::insert(tx, inode, run.at, &run.record().encode(), 0, &edges).await?);
-        }
+    let (shrinking, growing): (Vec<&Run>, Vec<&Run>) = next.iter().filter(|run| !is_same(run)).partition(|run| is_shrunk(run));
+    for run in growing.into_iter().rev().chain(shrinking) {
+        let edges = after_last(inode, after, &written)?;
+        written.push(btree::insert(tx, inode, run.at, &run.record().encode(), 0, &edges).await?);
     }
     let going: Vec<u64> = before.keys().filter(|at| !next.iter().any(|run| run.at == **at)).copied().collect();
-    if !going.is_empty() {
-        let edges = edges(tx, inode, after, &written);
-        for at in going {
-            written.extend(btree::remove(tx, inode, at, &edges).await?);
-        }
+    for at in going {
+        let edges = after_last(inode, after, &written)?;
+        written.extend(btree::remove(tx, inode, at, &edges).await?);
     }
     Ok(edges(tx, inode, after, &written))
+}
+
+/// The edges for the next step of a change. A tree within its inode needs no order, because one write has all steps.
+fn after_last(inode: &Inode, after: &[After], written: &[WriteId]) -> Result<Vec<After>> {
+    let has_leaves = inode.root()?.level() > 0 && !planted::is(Bug::UnorderedRecords);
+    Ok(after.iter().copied().chain(written.last().filter(|_| has_leaves).map(|last| After::Write(*last))).collect())
 }
 
 /// Edges to all of these writes, except the newest write of the inode's own block: the next write of that block replaces it.
@@ -244,6 +245,11 @@ impl Removed {
     /// Writes the inode, and frees the blocks after that write.
     pub fn write_and_free(self, tx: &mut Transaction<'_>, inode: &Inode) {
         let written = inode.write(tx, &self.after);
+        self.free(tx, inode, written);
+    }
+
+    /// Frees the blocks after a write of the inode.
+    pub fn free(self, tx: &mut Transaction<'_>, inode: &Inode, written: WriteId) {
         let mut after = self.after;
         after.push(After::Write(written));
         for extent in self.extents {
