@@ -46,7 +46,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// The interval between two signs of life during a wait.
 const TURN_LOOK: Duration = Duration::from_secs(3);
 
-/// The tasks of a file system that one node runs at a time. The collector is number 1.
+/// The tasks of a file system that one node runs at a time. The collector is number 1, and `sld` has number 4 for early data.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Task {
     Expiry = 2,

@@ -29,6 +29,8 @@ pub enum Planted {
     IgnoresCuts,
     /// A holder does not report the data that it has overwritten, so other nodes wake old blocks.
     HidesOverwrites,
+    /// A search for leaks does not wait for early data.
+    UnbarredSearches,
 }
 
 /// The question of a node that returns.

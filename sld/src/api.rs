@@ -335,6 +335,32 @@ impl TokenSet {
     }
 }
 
+/// Durable blocks of file data to which no pointer leads yet. The disk frees them if this is dropped before `linked`.
+pub trait EarlyData: Send + Sync {
+    /// The blocks, in the order of the data.
+    fn extents(&self) -> &[Extent];
+
+    /// Whether a commit may point to the blocks. A cut, a revert or the node's departure ends that. The caller must ask under the
+    /// file's token, and after it has prepared the operation for the snapshots.
+    fn can_link(&self) -> bool;
+
+    /// A commit has pointed to the blocks. The caller must still hold the file's token.
+    fn linked(&self);
+}
+
+/// While this stands, no node has [`EarlyData`].
+pub trait EarlyBar: Send + Sync {
+    /// False after the node's departure.
+    fn stands(&self) -> bool;
+}
+
+/// The bar of a disk that has no early data.
+impl EarlyBar for () {
+    fn stands(&self) -> bool {
+        true
+    }
+}
+
 /// The kind of work that a handle of a disk serves. Some kinds are exempt from a rule that protects programs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Purpose {
@@ -439,6 +465,18 @@ pub trait Disk: Any + Send + Sync {
 
     /// Releases allocated blocks that were never written.
     fn unalloc(&self, extent: Extent);
+
+    /// Writes file data to new blocks close to `near`, without the file's token, and waits until it is durable. `tag` is that of the
+    /// first block. Returns `None` if the caller should write it in an operation instead. Never call this while holding tokens.
+    fn send_early(&self, _near: BlockNo, _tag: Tag, _data: Bytes) -> BoxFuture<'_, Option<Box<dyn EarlyData>>> {
+        Box::pin(async { None })
+    }
+
+    /// Waits until all early data is linked or freed, and keeps new data out. Whoever judges data blocks by their tags needs that.
+    /// Call this before `acquire`, never while holding tokens.
+    fn bar_early(&self) -> BoxFuture<'_, Result<Box<dyn EarlyBar>, DiskError>> {
+        Box::pin(async { Ok(Box::new(()) as Box<dyn EarlyBar>) })
+    }
 
     /// Waits until there is room for more dirty data. Call this before `acquire`, never while holding tokens.
     fn admit(&self) -> BoxFuture<'_, Result<(), DiskError>>;

@@ -13,8 +13,8 @@ pub mod testing;
 pub mod tokens;
 
 pub use api::{
-    After, Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, InWindow, Mode, ObjectId, Operation, Purpose,
-    RUN_MAX, RUN_MIN, TokenSet, Upcalls, Usage, Use, Want, Write, WriteClass, WriteId, ZEROS,
+    After, Block, CommitMark, Content, Disk, DiskError, EarlyBar, EarlyData, Extent, FlushTarget, InWindow, Mode, ObjectId,
+    Operation, Purpose, RUN_MAX, RUN_MIN, TokenSet, Upcalls, Usage, Use, Want, Write, WriteClass, WriteId, ZEROS,
 };
 pub use mirror::{BlockRead, Kind, Newer, Tag, Version};
 pub use shell::meters;

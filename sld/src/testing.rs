@@ -10,8 +10,8 @@
 //! Excludes: other nodes, the order of writes, the cost of anything.
 
 use crate::api::{
-    After, Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, Mode, ObjectId, Operation, TokenSet, Upcalls, Usage,
-    Use, Want, Write, WriteId, ZEROS,
+    After, Block, CommitMark, Content, Disk, DiskError, EarlyBar, EarlyData, Extent, FlushTarget, Mode, ObjectId, Operation,
+    TokenSet, Upcalls, Usage, Use, Want, Write, WriteId, ZEROS,
 };
 use crate::blocks::allocator::{Allocator, Outcome, floor_of, has_floor};
 use crate::tokens::holder::Forgotten;
@@ -26,6 +26,7 @@ use std::sync::Arc;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 
 pub mod decoders;
+mod early;
 
 /// If there are more locks than this, those that nobody holds are dropped.
 const IDLE_LOCKS_MAX: usize = 4096;
@@ -77,6 +78,8 @@ struct State {
     lost: Vec<FlushTarget>,
     loss_count: u64,
     commits: u64,
+    /// How often early data was sent, and the time that it takes.
+    early: (u64, std::time::Duration),
     refused: u32,
     damaged: BTreeSet<BlockNo>,
     /// Versions that only another copy has.
@@ -438,6 +441,14 @@ impl Disk for MemoryDisk {
             }
         }
         state.allocator.unalloc(extent, &mut Outcome::default());
+    }
+
+    fn send_early(&self, near: BlockNo, tag: Tag, data: Bytes) -> BoxFuture<'_, Option<Box<dyn EarlyData>>> {
+        Box::pin(self.send(near, tag, data))
+    }
+
+    fn bar_early(&self) -> BoxFuture<'_, Result<Box<dyn EarlyBar>, DiskError>> {
+        Box::pin(self.bar())
     }
 
     fn admit(&self) -> BoxFuture<'_, Result<(), DiskError>> {

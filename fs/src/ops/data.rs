@@ -10,11 +10,12 @@
 //! - One operation never removes more than `FREE_MAX` blocks from a file.
 //! - An operation holds no token while it waits for room for dirty data.
 //!
-//! Excludes: where blocks are (`extent`), blocks beyond the end (`beyond`), attributes other than size and times, access
-//! checks (the kernel makes them).
+//! Excludes: where blocks are (`extent`), blocks beyond the end (`beyond`), data that goes before its operation (`early`),
+//! attributes other than size and times, access checks (the kernel makes them).
 
 mod beyond;
 mod copy;
+mod early;
 mod parts;
 mod point_back;
 mod put;
@@ -29,6 +30,7 @@ use super::time::next_timestamp;
 use crate::store::inode::{FileKind, Inode, MENDED};
 use crate::{FileSystem, FsError, Result};
 use cluster::BLOCK_SIZE;
+pub(super) use early::SharedFiles;
 pub(super) use parts::Parts;
 
 /// Size of a block, as a file offset.

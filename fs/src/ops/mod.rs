@@ -146,6 +146,7 @@ pub struct State {
     names: Mutex<Names>,
     /// Sequential readers, for read-ahead.
     streams: stream::Streams,
+    shared_files: data::SharedFiles,
     /// Programs that visit the entries of a directory or a tree, for prefetching.
     trees: trees::Trees,
     /// Replaced files that stay open for a moment.
@@ -279,6 +280,7 @@ impl FileSystem {
             opens: Mutex::default(),
             names: Mutex::default(),
             streams: stream::Streams::default(),
+            shared_files: data::SharedFiles::default(),
             trees: trees::Trees::default(),
             lingering: linger::Lingering::default(),
             accesses: access::Accesses::default(),

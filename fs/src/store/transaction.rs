@@ -16,8 +16,8 @@ use bytes::Bytes;
 use cluster::BlockNo;
 use cluster::config::Snapshots;
 use sld::{
-    After, Block, BlockRead, Content, Disk, DiskError, Extent, InWindow, ObjectId, Operation, Tag, Use, Write, WriteClass,
-    WriteId, ZEROS,
+    After, Block, BlockRead, Content, Disk, DiskError, EarlyData, Extent, InWindow, ObjectId, Operation, Tag, Use, Write,
+    WriteClass, WriteId, ZEROS,
 };
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -91,6 +91,8 @@ pub struct Transaction<'a> {
     duty: Duty,
     /// The removed inode that the transaction brings back.
     pub(crate) revives: Option<Ino>,
+    /// The early data that the transaction points to.
+    pub(crate) links: Option<&'a dyn EarlyData>,
 }
 
 /// The rules that a commit must follow.
@@ -123,6 +125,7 @@ impl<'a> Transaction<'a> {
             call: None,
             duty: Duty::Program,
             revives: None,
+            links: None,
         }
     }
 
@@ -296,7 +299,8 @@ impl<'a> Transaction<'a> {
     /// Commits the changes. It waits only for a cut, and for the blocks that snapshots need.
     ///
     /// # Errors
-    /// `Refused`, `ReadOnly`, `NoSpace`, `OverQuota`, `NeedsShare`, and those of the disk. Nothing is applied in that case.
+    /// `Refused`, `ReadOnly`, `NoSpace`, `OverQuota`, `NeedsShare`, and those of the disk. `Again` if its early data can no longer
+    /// be linked. Nothing is applied in these cases.
     pub(crate) async fn commit(mut self) -> Result<()> {
         let mut op = std::mem::take(&mut self.op);
         while !op.writes.is_empty() {
@@ -335,7 +339,14 @@ impl<'a> Transaction<'a> {
     fn submit(&self, mut op: Operation, snapshots: &Snapshots, transfers: Vec<Transfer>) -> Result<()> {
         self.call.map_or(Ok(()), |call| call.check_commit(&op, &snapshots.sites))?;
         (op.revision, op.is_of_service) = (snapshots.revision, self.call.is_some_and(Call::is_of_service));
-        let commit = || Ok(self.disk.commit_for(op, self.call.map(|call| call as _))?);
+        if self.links.is_some_and(|early| !early.can_link()) {
+            return Err(FsError::Again);
+        }
+        let commit = || {
+            self.disk.commit_for(op, self.call.map(|call| call as _))?;
+            self.links.inspect(|early| early.linked());
+            Ok(())
+        };
         let has_limits = self.duty == Duty::Program && !self.call.is_some_and(Call::is_receiver);
         match self.shares.filter(|_| !transfers.is_empty() && self.duty != Duty::Repair) {
             Some(shares) => shares.spend(self.disk.life(), snapshots.counting(), transfers, has_limits, commit),

@@ -23,6 +23,14 @@ pub struct Version {
     content: Option<(Tag, Bytes)>,
 }
 
+impl Version {
+    /// Whether it frees its block.
+    #[must_use]
+    pub fn is_free(&self) -> bool {
+        self.content.is_none()
+    }
+}
+
 /// All versions of a sequence of operations.
 #[derive(Clone, Debug, Default)]
 pub struct Graph {

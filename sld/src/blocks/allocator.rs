@@ -63,6 +63,8 @@ pub type RegionId = (MirrorId, u32);
 enum Pending {
     Unwritten,
     Adopted,
+    /// It has early data, which is neither linked nor freed yet.
+    Early,
     Written,
 }
 
@@ -510,6 +512,12 @@ impl Allocator {
         }
     }
 
+    /// Records that a block gets early data. A call of `durable` or `unalloc` follows, unless the node departs.
+    pub fn sent_early(&mut self, block: BlockNo, outcome: &mut Outcome) {
+        self.pending.entry(block).and_modify(|state| *state = Pending::Early);
+        self.decided(block, outcome);
+    }
+
     /// Records that an operation frees a block. A call of `freed` follows when the block has come back.
     pub fn leaves(&mut self, block: BlockNo) {
         let is_ours = self.regions.contains_key(&split(block).0);
@@ -596,12 +604,12 @@ impl Allocator {
         }
     }
 
-    /// Takes back blocks that were never written.
+    /// Takes back blocks that were never written, or whose early data is freed.
     pub fn unalloc(&mut self, extent: Extent, outcome: &mut Outcome) {
         for k in 0..extent.len {
             let block = BlockNo::new(extent.start.mirror, extent.start.index + k);
             match self.pending.get(&block) {
-                Some(Pending::Unwritten) => self.freed(block, Forgotten::Absent, outcome),
+                Some(Pending::Unwritten | Pending::Early) => self.freed(block, Forgotten::Absent, outcome),
                 Some(Pending::Adopted) => self.freed(block, Forgotten::Kept, outcome),
                 Some(Pending::Written) | None => {}
             }

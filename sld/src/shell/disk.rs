@@ -13,8 +13,8 @@ use super::recall::Recaller;
 use super::search::Wanted;
 use crate::absence::{Courtesy, Planted};
 use crate::api::{
-    Block, CommitMark, Content, Disk, DiskError, Extent, FlushTarget, InWindow, Mode, ObjectId, Operation, Purpose, TokenSet,
-    Upcalls, Usage, Use, Want, ZEROS,
+    Block, CommitMark, Content, Disk, DiskError, EarlyBar, EarlyData, Extent, FlushTarget, InWindow, Mode, ObjectId, Operation,
+    Purpose, TokenSet, Upcalls, Usage, Use, Want, ZEROS,
 };
 use crate::blocks::allocator::{Allocator, Outcome, Question, RegionId};
 use crate::blocks::cache::Cache;
@@ -75,6 +75,8 @@ pub(super) struct State {
     pub(super) removed: BTreeSet<ObjectId>,
     /// The mirrors that wait for a repair, each with the epoch of its revert.
     pub(super) reverts: VecSet<(MirrorId, cluster::Epoch)>,
+    /// How often mirrors have reverted.
+    pub(super) revert_count: u64,
     pub(super) cache: Cache<Fetched>,
     pub(super) allocator: Allocator,
     /// Generation of the tokens. It changes when the node loses them all.
@@ -106,6 +108,8 @@ pub(super) struct State {
     pub(super) windows_from: cluster::Instant,
     /// Until this time, no stream waits for a region with other peers.
     pub(super) streams_from: cluster::Instant,
+    /// Until this time, the node sends no early data.
+    pub(super) early_from: cluster::Instant,
     pub(super) handovers: Handovers,
     pub(super) gate: Gate,
 }
@@ -142,6 +146,7 @@ impl DiskShared {
                 parked: None,
                 removed: BTreeSet::new(),
                 reverts: VecSet::new(),
+                revert_count: 0,
                 cache: Cache::new(node.options.cache_bytes),
                 allocator: Allocator::default(),
                 generation,
@@ -160,6 +165,7 @@ impl DiskShared {
                 syncs_until: cluster::Instant(0),
                 windows_from: cluster::Instant(0),
                 streams_from: cluster::Instant(0),
+                early_from: cluster::Instant(0),
                 handovers: Handovers::default(),
                 gate: Gate::default(),
             }),
@@ -761,6 +767,14 @@ impl Disk for PulsarDisk {
         let mut outcome = Outcome::default();
         self.shared.state.lock().allocator.unalloc(extent, &mut outcome);
         self.shared.outcome(outcome);
+    }
+
+    fn send_early(&self, near: BlockNo, tag: Tag, data: bytes::Bytes) -> BoxFuture<'_, Option<Box<dyn EarlyData>>> {
+        Box::pin(self.send(near, tag, data))
+    }
+
+    fn bar_early(&self) -> BoxFuture<'_, Result<Box<dyn EarlyBar>, DiskError>> {
+        Box::pin(self.bar())
     }
 
     fn admit(&self) -> BoxFuture<'_, Result<(), DiskError>> {

@@ -3,6 +3,7 @@
 mod commit;
 mod cut;
 mod disk;
+mod early;
 mod fetch;
 mod handover;
 mod lease;

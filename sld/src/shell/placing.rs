@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 /// The pause after a wish has failed.
-const REST: Duration = PATIENCE.saturating_mul(5);
+pub(super) const REST: Duration = PATIENCE.saturating_mul(5);
 /// A stream asks this many mirrors for a region, before it asks all.
 const NEWEST_MAX: usize = 2;
 

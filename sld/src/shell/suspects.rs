@@ -18,6 +18,7 @@ impl DiskShared {
         if new.is_empty() {
             return;
         }
+        state.revert_count += 1;
         state.cache.clear();
         let mut regions = state.allocator.regions();
         regions.retain(|region| new.contains(&region.0));

@@ -2,10 +2,12 @@
 //! a read is correct.
 //!
 //! Each node writes its own registers in place, except for one that it replaces: it writes a new file, fsyncs it, and renames
-//! it over the old one. It reads the registers of all nodes, and creates and removes files in a shared directory.
+//! it over the old one. It reads the registers of all nodes, and creates and removes files in a shared directory. In one run
+//! of three, all nodes also write one large file (`segments`).
 
 use super::registers::{Register, Version};
-use super::snapshots::Gallery;
+use super::segments::Segments;
+use super::snapshots::{Gallery, within};
 use super::stack::{Stack, disk_of};
 use super::taps::Taps;
 use super::world::{PATIENCE, World};
@@ -66,6 +68,11 @@ impl Shared {
 
     pub(super) fn count(&self, what: &'static str) {
         *self.counts.lock().entry(what).or_default() += 1;
+    }
+
+    /// How often a node has been in doubt; `None` if it is now.
+    pub(super) fn sure_since(&self, node: usize) -> Option<u64> {
+        (!self.uncertain[node].load(Ordering::Relaxed)).then(|| self.doubts[node].load(Ordering::Relaxed))
     }
 
     fn owner(&self, register: usize) -> usize {
@@ -418,13 +425,14 @@ pub(super) struct Programs {
     keeper: Option<usize>,
     /// The snapshots, if the nodes take some.
     gallery: Option<Arc<Gallery>>,
+    segments: Option<Arc<Segments>>,
     taps: Arc<Mutex<Taps>>,
 }
 
 impl Programs {
     pub(super) fn new(shared: Arc<Shared>, world: &World) -> Programs {
         let tasks = (0..world.len()).map(|_| Vec::new()).collect();
-        Programs { shared, keeper: None, gallery: None, tasks, taps: world.taps.clone() }
+        Programs { shared, keeper: None, gallery: None, segments: None, tasks, taps: world.taps.clone() }
     }
 
     /// Starts a short script of each kind on a node, if it is up.
@@ -483,6 +491,9 @@ impl Programs {
         if let Some((gallery, running)) = self.gallery.clone().zip(world.node(node)) {
             self.tasks[node].extend(gallery.start(self.shared.clone(), running, fs.clone(), world.rng.fork()));
         }
+        if let Some(segments) = self.segments.clone() {
+            self.tasks[node].push(tokio::spawn(segments.work(self.shared.clone(), node, fs.clone(), world.rng.fork())));
+        }
         if self.keeper == Some(node) {
             self.tasks[node].push(tokio::spawn(check_and_collect(self.shared.clone(), fs)));
         }
@@ -529,6 +540,17 @@ pub async fn run(
     programs.keeper = Some(world.rng.clone().below(2 * nodes as u64) as usize);
     world.has_moved |= world.is_pooled();
     prepare(world, &programs).await?;
+    // This choice leaves the random numbers of the other runs alone.
+    let mut choice = world.rng.clone();
+    let is_planted = world.planted == Some(Planted::CollectedEarlyData);
+    if choice.below(3) == 0 || is_planted {
+        // Three of four such runs have a collector.
+        programs.keeper = programs.keeper.filter(|_| !is_planted && choice.percent(50)).or(Some(0));
+        let segments = Segments::make(&*world.fs(0).ok_or("no file system")?, nodes).await.map_err(|e| e.to_string())?;
+        let mut taps = world.taps.lock();
+        (taps.shared_file, taps.early_delay) = (Some(segments.ino), Duration::from_millis(300 * choice.below(4)));
+        programs.segments = Some(segments);
+    }
     for node in 0..nodes {
         programs.start(world, node)?;
     }
@@ -554,6 +576,10 @@ pub async fn run(
     }
     for node in 0..nodes {
         programs.read_all(world, node).await?;
+        if let Some((segments, fs)) = programs.segments.as_ref().zip(world.fs(node)) {
+            let read = within("the last read of a segment", segments.read(&shared, node, &fs, (node + 1) % nodes));
+            read.await?.map_err(|e| format!("the last read of a segment: {e}"))?;
+        }
     }
     for (what, count) in shared.counts.lock().iter() {
         *world.coverage.entry(what).or_default() += count;

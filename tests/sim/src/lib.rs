@@ -25,6 +25,7 @@ mod moves;
 mod planted;
 pub mod registers;
 pub mod seats;
+mod segments;
 pub mod snapshots;
 pub mod stack;
 pub mod stores;
@@ -157,6 +158,8 @@ pub enum Planted {
     ForgottenGrants,
     /// A holder does not report the data that it has overwritten, so other nodes wake old blocks.
     StaleSleepers,
+    /// The collector takes early data for a leak.
+    CollectedEarlyData,
 }
 
 impl Planted {
@@ -172,6 +175,7 @@ impl Planted {
         let mode = if seed.is_multiple_of(2) { Mode::Exact } else { Mode::Concurrent };
         let mode = match self {
             Planted::NoFsync | Planted::FalsePromises | Planted::StaleSleepers => Mode::Concurrent,
+            Planted::CollectedEarlyData => Mode::Concurrent,
             Planted::UnseenImages | Planted::WildClocks | Planted::OldVotes => Mode::Exact,
             // Every mode checks copies that have moved, and this one is the fastest.
             Planted::HastyCopies | Planted::UnclearedAreas | Planted::KeptContents => Mode::Exact,

@@ -76,6 +76,7 @@ pub(super) fn in_disk(bug: Option<Planted>) -> Option<sld::absence::Planted> {
         Planted::FreeReads => Some(sld::absence::Planted::FreeReads),
         Planted::IgnoredCuts => Some(sld::absence::Planted::IgnoresCuts),
         Planted::StaleSleepers => Some(sld::absence::Planted::HidesOverwrites),
+        Planted::CollectedEarlyData => Some(sld::absence::Planted::UnbarredSearches),
         _ => None,
     }
 }

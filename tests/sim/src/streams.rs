@@ -1,15 +1,15 @@
-//! Counts the bytes that large files send over each link, and looks at their places on the disks.
+//! Tests of large files: the bytes on each link, their places on the disks, and the early data of nodes that share one.
 
 use super::in_virtual_time;
 use super::world::{World, WorldOptions};
 use cluster::{BLOCK_SIZE, BlockNo};
 use fs::ops::data::{At, Payload};
-use fs::ops::{Caller, NewNode};
+use fs::ops::{Caller, NewNode, OpenFlags};
 use fs::{FileSystem, Ino};
 use mirror::{Kind, REGION_BLOCKS};
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 const MIB: u64 = 1 << 20;
 
@@ -89,6 +89,91 @@ fn a_lone_stream_uses_two_peers() {
         sleep(Duration::from_secs(30)).await;
         let empty = super::stack::disk_of(&world.node(0).expect("a node")).expect("a disk").empty_mirrors().await?;
         assert_eq!(empty.len() + 1, fs.disk().mirrors().len(), "all other mirrors can go back to the pool");
+        Ok(())
+    });
+}
+
+/// Makes a file that all nodes have open and have written, so that their next writes go early.
+async fn shared_file(world: &World) -> fs::Result<Ino> {
+    let all = Vec::from_iter((0..world.len()).filter_map(|node| world.fs(node)));
+    let file = make(&all[0], "shared").await?;
+    for fs in &all {
+        fs.open(file, OpenFlags { read: true, write: true, append: false }).await?;
+    }
+    for (mib, fs) in (0..).zip(&all) {
+        write(fs, file, mib, 1).await.and(fs.sync().await)?;
+    }
+    world.taps.lock().shared_file = Some(file);
+    Ok(file)
+}
+
+/// Each MiB takes 100 ms. So writers that sent their data under the token would need 1.8 s.
+#[test]
+fn three_nodes_write_one_file_at_once() {
+    with_cluster(3, async |world| {
+        let (file, mut tasks) = (shared_file(world).await?, JoinSet::new());
+        world.net.set_options(|net| (net.bytes_per_s, net.slow_percent) = (10 * MIB, 0));
+        let began = Instant::now();
+        for (node, fs) in (0..).zip((0..3).filter_map(|node| world.fs(node))) {
+            tasks.spawn(async move {
+                for mib in 0..6 {
+                    write(&fs, file, 8 * node + mib, 2).await?;
+                }
+                fs.fsync(file, false).await
+            });
+        }
+        tasks.join_all().await.into_iter().collect::<fs::Result<()>>()?;
+        assert!(began.elapsed() < Duration::from_millis(1400), "{:?}", began.elapsed());
+        assert_eq!(world.fs(0).expect("a node").check(&mut |_, _, _| {}).await?.issues, []);
+        Ok(())
+    });
+}
+
+/// Overwrites the first MiB on the first node, and lets something happen between the early data and its link. Returns the file, and
+/// the number of leaked blocks.
+async fn write_around(world: &mut World, meanwhile: impl AsyncFnOnce(&mut World)) -> fs::Result<(Ino, u64)> {
+    let (file, fs, other) = (shared_file(world).await?, world.fs(0).expect("a node"), world.fs(1).expect("a node"));
+    world.taps.lock().early_delay = Duration::from_secs(20);
+    let (written, ()) = tokio::join!(write(&fs, file, 0, 2), async {
+        sleep(Duration::from_secs(1)).await;
+        world.taps.lock().early_delay = Duration::ZERO;
+        assert_eq!(world.taps.lock().early_groups, 1);
+        meanwhile(world).await;
+    });
+    written.and(fs.fsync(file, false).await)?;
+    assert!(other.read_unnoticed(file, 0, MIB as u32).await?.contiguous() == vec![2; MIB as usize]);
+    let report = other.check(&mut |_, _, _| {}).await?;
+    assert!(report.is_sound(), "{report:?}");
+    Ok((file, report.blocks_leaked))
+}
+
+#[test]
+fn a_cut_discards_early_data() {
+    with_cluster(3, async |world| {
+        let cut = async |world: &mut World| drop(super::snapshots::take(world.node(1).expect("a node"), 1).await.expect("a cut"));
+        let (file, leaked) = write_around(world, cut).await?;
+        let fs = world.fs(1).expect("a node");
+        assert_eq!(
+            (leaked, places(&fs, file).await?.concat().len() * BLOCK_SIZE),
+            (0, 3 * MIB as usize),
+            "it is written in place"
+        );
+        Ok(())
+    });
+}
+
+/// The writer has lost its claim to the blocks, so it must neither link nor free them.
+#[test]
+fn an_absence_ends_the_claim_to_blocks() {
+    with_cluster(3, async |world| {
+        let absence = async |world: &mut World| {
+            world.isolate(0);
+            sleep(Duration::from_secs(10)).await;
+            let collected = world.fs(1).expect("a node").collect(fs::upkeep::gc::GcOptions::default(), &mut |_| true).await;
+            assert_eq!(collected.map(|report| report.leaked), Ok(MIB / BLOCK_SIZE as u64));
+            world.heal();
+        };
+        assert_eq!(write_around(world, absence).await?.1, 0);
         Ok(())
     });
 }

@@ -24,11 +24,25 @@ pub(super) struct Taps {
     pub memory: Option<(NodeId, Vec<Completion>)>,
     /// The number of requests for blocks that were in no cache. A server can answer them from its log, without its disk.
     pub fetches: u64,
+    /// The delay of the acknowledgements of early data, so that more can happen before its link.
+    pub early_delay: Duration,
+    /// The number of groups with early data.
+    pub early_groups: u64,
+    /// The file whose groups of data alone count as early.
+    pub shared_file: Option<fs::Ino>,
 }
 
 impl Taps {
+    fn delay_of(&mut self, group: &WriteGroup) -> Duration {
+        let is_early =
+            group.fresh_data && matches!(&group.writes[..], [only] if Some(fs::Ino(only.tag.owner)) == self.shared_file);
+        self.early_groups += u64::from(is_early);
+        if is_early { self.early_delay } else { Duration::ZERO }
+    }
+
     /// Adds the results of the returns to a run's counts.
     pub(super) fn count(&self, coverage: &mut BTreeMap<&'static str, u64>) {
+        *coverage.entry("large group of a shared file").or_default() += self.early_groups;
         for (_, report) in &self.returns {
             for (what, count) in [
                 ("return", 1),
@@ -116,7 +130,11 @@ impl Mirrors for Tapped<Arc<dyn Mirrors>> {
     ) -> BoxFuture<'static, Result<Version, MirrorError>> {
         let is_repeated = self.tap.planted == Some(Planted::RepeatedFrees)
             && group.writes.iter().any(|write| write.tag.kind == mirror::Kind::Free);
+        let delay = self.tap.taps.lock().delay_of(&group);
         let written = self.inner.submit_as(writer, mirror, group);
+        if !delay.is_zero() {
+            return Box::pin(async move { tokio::join!(written, sleep(delay)).0 });
+        }
         if self.tap.planted == Some(Planted::EarlyAck) {
             tokio::spawn(async move {
                 sleep(Duration::from_millis(100)).await;

@@ -8,7 +8,7 @@ use crate::store::inode::{Body, Inode};
 use crate::store::transaction::Transaction;
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo};
-use sld::{After, Content, Kind, RUN_MAX, RUN_MIN, Write, WriteClass, ZEROS};
+use sld::{After, Content, Extent, Kind, RUN_MAX, RUN_MIN, Write, WriteClass, ZEROS};
 use std::ops::Range;
 
 fn write_data(tx: &mut Transaction<'_>, inode: &Inode, at: u64, block: BlockNo, data: Bytes, class: WriteClass) {
@@ -22,11 +22,21 @@ pub(super) struct Put {
     pub(super) after: Vec<After>,
     /// Whether its body is as before.
     pub(super) is_overwrite: bool,
+    /// The blocks that early data has replaced. The caller must free them after its write.
+    pub(super) replaced: Vec<Extent>,
 }
 
 /// Puts contents into `from..to` of a file: writes data blocks and changes the tree. Changes the inode in memory, except
-/// for its size and times. The caller must write the inode.
-pub(super) async fn put(tx: &mut Transaction<'_>, inode: &mut Inode, from: u64, to: u64, fill: Fill<'_>) -> Result<Put> {
+/// for its size and times. The caller must write the inode. The runs in `early` already have their part of the contents, and
+/// leave no gap between them.
+pub(super) async fn put(
+    tx: &mut Transaction<'_>,
+    inode: &mut Inode,
+    from: u64,
+    to: u64,
+    fill: Fill<'_>,
+    early: &[Run],
+) -> Result<Put> {
     let (size, had_tree) = (inode.size, matches!(inode.body, Body::Tree(_)));
     if let Body::Inline(bytes) = &inode.body
         && to <= BODY_LEN as u64
@@ -45,7 +55,7 @@ pub(super) async fn put(tx: &mut Transaction<'_>, inode: &mut Inode, from: u64, 
             Fill::Reserve => {}
         }
         inode.body = Body::Inline(Bytes::from(body));
-        return Ok(Put { after: Vec::new(), is_overwrite: false });
+        return Ok(Put { after: Vec::new(), is_overwrite: false, replaced: Vec::new() });
     }
     let mut inline = leave_inline(inode);
     let object = inode.object();
@@ -62,11 +72,12 @@ pub(super) async fn put(tx: &mut Transaction<'_>, inode: &mut Inode, from: u64, 
         zero_tail(tx, inode, size, if reserves { u64::MAX } else { first }).await?;
     }
     let mapped = extent::map(tx.source(), inode, first.saturating_sub(1), end).await?;
+    let (mapped, replaced) = overlay(inode, mapped, early);
     let (all, fresh) = fill_holes(tx, inode, first..end, &mapped, !fill.is_zeros()).await?;
-    let mut is_changed = fresh > 0;
+    let mut is_changed = fresh > 0 || !early.is_empty();
     // Zeros need no write if the block has no contents, unless bytes from the inode must go there.
     let stays_empty = |run: &Place| fill.is_zeros() && inline.is_empty() && (run.fresh || run.run.unwritten);
-    for run in &all {
+    for run in all.iter().filter(|place| !early.contains(&place.run)) {
         let was_there = !run.fresh && !run.run.unwritten;
         if stays_empty(run) {
             if run.fresh {
@@ -127,7 +138,7 @@ pub(super) async fn put(tx: &mut Transaction<'_>, inode: &mut Inode, from: u64, 
     let is_overwrite = had_tree && !is_changed;
     if !is_changed && to <= size && all.iter().all(|place| place.run.start.mirror != inode.ino.block().mirror) {
         // The inode already points to these blocks. Ordering writes across two mirrors would cost each fsync a second round trip.
-        return Ok(Put { after: Vec::new(), is_overwrite });
+        return Ok(Put { after: Vec::new(), is_overwrite, replaced });
     }
     let mut after = vec![After::DataOf(object)];
     if is_changed {
@@ -135,7 +146,17 @@ pub(super) async fn put(tx: &mut Transaction<'_>, inode: &mut Inode, from: u64, 
         let runs: Vec<Run> = all.iter().map(|place| Run { unwritten: stays_empty(place), ..place.run }).collect();
         after = extent::replace(tx, inode, first, end, &runs, &after).await?;
     }
-    Ok(Put { after, is_overwrite })
+    Ok(Put { after, is_overwrite, replaced })
+}
+
+/// Lays early runs over those of a file, and corrects its count of blocks. Also returns the blocks below them.
+fn overlay(inode: &mut Inode, mapped: Vec<Run>, early: &[Run]) -> (Vec<Run>, Vec<Extent>) {
+    let Some((first, last)) = early.first().zip(early.last()) else { return (mapped, Vec::new()) };
+    let part = |from, to| mapped.iter().filter_map(move |run| run.clip(from, to));
+    let below = Vec::from_iter(part(first.at, last.end()).map(|run| run.extent()));
+    inode.blocks =
+        (inode.blocks + (last.end() - first.at)).saturating_sub(below.iter().map(|blocks| u64::from(blocks.len)).sum());
+    (part(0, first.at).chain(early.iter().copied()).chain(part(last.end(), u64::MAX)).collect(), below)
 }
 
 /// A run, and whether its blocks are newly allocated.

@@ -158,7 +158,7 @@ impl FileSystem {
         }
         terms.apply(&mut inode, if matches!(fill, Fill::Reserve) { IMMUTABLE } else { IMMUTABLE | APPEND_ONLY })?;
         let mut tx = self.transaction();
-        let after = put(&mut tx, &mut inode, from, to, fill).await?.after;
+        let after = put(&mut tx, &mut inode, from, to, fill, &[]).await?.after;
         // As on other file systems, the times change even if all blocks existed already.
         self.changed(&mut inode);
         if !keep_size {

@@ -1,15 +1,26 @@
 //! Writes and appends, one operation for each megabyte.
 
 use super::beyond::in_the_way_of_write;
+use super::early::Early;
 use super::put::{Put, put};
 use super::{At, BS, CHUNK, Fill, Parts, Payload, Step, Terms, Written, blocks_of, check_file};
 use crate::ops::xattr::drop_capability;
+use crate::store::extent::Removed;
 use crate::store::format::FILE_SIZE_MAX;
 use crate::store::inode::{APPEND_ONLY, IMMUTABLE};
 use crate::store::transaction::Source;
 use crate::{FileSystem, FsError, Ino, Result};
 use cluster::BoxFuture;
 use sld::{Mode, WriteClass};
+
+/// The bytes that one operation writes.
+#[derive(Clone, Copy)]
+struct Part<'a> {
+    at: At,
+    fill: Fill<'a>,
+    len: u64,
+    early: Option<&'a Early>,
+}
 
 impl FileSystem {
     /// Writes a whole payload, and returns the offset at which it was written. With `kill`, clears set-user-id and
@@ -48,9 +59,19 @@ impl FileSystem {
                 At::End => 0,
             };
             let len = (most - head).min(payload.len() - done);
-            let fill = Fill::Payload(payload, done);
-            let offset = match self.again_if(terms.allowed, || self.write_chunk(ino, at, fill, len, terms)).await {
+            let early = match at {
+                At::Offset(offset) if !appends && !payload.has_twins() => self.send_early(ino, offset, payload, done, len).await,
+                _ => None,
+            };
+            let part = Part { at, fill: Fill::Payload(payload, done), len, early: early.as_ref() };
+            let written = self.again_if(terms.allowed, || self.write_chunk(ino, part, terms)).await;
+            if written.is_err() {
+                self.forget_shared(ino);
+            }
+            let offset = match written {
                 Ok(offset) => offset,
+                // An overwrite in place needs no block for the tree.
+                Err(FsError::Again | FsError::NoSpace) if early.is_some() => continue,
                 Err(error @ (FsError::NoSpace | FsError::OverQuota)) if head + len > BS => {
                     lack = error;
                     // Write as much as fits, down to a single block.
@@ -75,16 +96,16 @@ impl FileSystem {
         Written { offset: began.unwrap_or(0), count: done, rest: None }
     }
 
-    pub(super) async fn write_chunk(&self, ino: Ino, at: At, fill: Fill<'_>, len: u64, terms: Terms<'_>) -> Result<u64> {
+    async fn write_chunk(&self, ino: Ino, part: Part<'_>, terms: Terms<'_>) -> Result<u64> {
         loop {
-            match self.try_write(ino, at, fill, len, terms).await? {
+            match self.try_write(ino, part, terms).await? {
                 Step::Done(offset) => return Ok(offset),
                 Step::InTheWay(end) => self.make_way(ino, end).await?,
             }
         }
     }
 
-    async fn try_write(&self, ino: Ino, at: At, fill: Fill<'_>, len: u64, terms: Terms<'_>) -> Result<Step<u64>> {
+    async fn try_write(&self, ino: Ino, Part { at, fill, len, early }: Part<'_>, terms: Terms<'_>) -> Result<Step<u64>> {
         self.disk().admit_to(ino.object()).await?;
         let _tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
         if !(terms.allowed)() {
@@ -126,7 +147,8 @@ impl FileSystem {
         };
         let mut tx = self.transaction();
         let before = (inode.size, inode.mode, inode.flags);
-        let Put { mut after, is_overwrite } = put(&mut tx, &mut inode, offset, end, fill).await?;
+        let (found, early) = (inode.data_version, early.map_or(Ok(Vec::new()), |early| early.link(&mut tx, &inode))?);
+        let Put { mut after, is_overwrite, replaced } = put(&mut tx, &mut inode, offset, end, fill, &early).await?;
         inode.size = inode.size.max(end);
         terms.clear_set_ids(&mut inode);
         let powerless = drop_capability(&mut tx, &mut inode).await?;
@@ -137,7 +159,9 @@ impl FileSystem {
             tx.classify(written, WriteClass::Times);
         }
         powerless.free(&mut tx, &inode, written);
+        Removed { extents: replaced, after }.free(&mut tx, &inode, written);
         tx.commit().await?;
+        self.note_write(&inode, found, len);
         Ok(Step::Done(offset))
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! The proof has four parts:
 //! - Once nothing points to a block, no operation can find it again. Pointers never move between inodes.
-//! - Under the owner's token, after a flush of the owner, no allocation or free for it is in progress.
+//! - Under the owner's token, after a flush of the owner, no allocation or free for it is in progress. Early data needs
+//!   no such token, so the search bars it.
 //! - The owner is whole: its structures are readable, its pointers match the tags, and no repair of it is unfinished.
 //! - The owner is current: all in-sync copies have the same versions of its structures.
 
@@ -16,7 +17,7 @@ use crate::store::inode::{Body, FileKind, Ino, Inode, MENDED, Parent};
 use crate::store::transaction::{Duty, Source};
 use crate::store::{btree, extent};
 use cluster::BlockNo;
-use sld::{DiskError, Extent, FlushTarget, Kind, Mode, Tag};
+use sld::{DiskError, Extent, FlushTarget, Kind, Mode, Tag, TokenSet};
 use std::collections::BTreeMap;
 
 /// Maximum number of searches in an owner's tree while its token is held.
@@ -82,7 +83,7 @@ impl FileSystem {
         if suspects.is_empty() {
             return Ok(suspects);
         }
-        let _tokens = self.tokens(&[(owner.object(), Mode::Shared)]).await?;
+        let _tokens = self.still(owner, Mode::Shared).await?;
         self.confirm_leaks(owner, &suspects).await
     }
 
@@ -97,7 +98,7 @@ impl FileSystem {
             self.require_agreement(owner, leaks.iter().map(|(block, _)| *block).collect()).await?;
         }
         self.disk().admit().await?;
-        let _tokens = self.tokens(&[(owner.object(), Mode::Exclusive)]).await?;
+        let _tokens = self.still(owner, Mode::Exclusive).await?;
         let leaks = self.confirm_leaks(owner, &leaks).await?;
         let mut tx = self.transaction();
         // The commit gives a block that a snapshot sees the record that a crash has cost it.
@@ -111,7 +112,18 @@ impl FileSystem {
         Ok(leaks.len() as u64)
     }
 
-    /// Keeps the suspects that still have their tags, and that no pointer of their owner covers. The caller must hold its token.
+    /// Takes an owner's token while no node has early data.
+    async fn still(&self, owner: Ino, mode: Mode) -> Result<TokenSet> {
+        loop {
+            let bar = self.disk().bar_early().await?;
+            let tokens = self.tokens(&[(owner.object(), mode)]).await?;
+            if bar.stands() {
+                return Ok(TokenSet::new((tokens, bar)));
+            }
+        }
+    }
+
+    /// Keeps the suspects that still have their tags, and that no pointer of their owner covers. The caller must keep it `still`.
     async fn confirm_leaks(&self, owner: Ino, suspects: &[(BlockNo, Tag)]) -> Result<Tagged> {
         let Some(span) = span(suspects) else { return Ok(Vec::new()) };
         self.show_in_tags(owner).await?;

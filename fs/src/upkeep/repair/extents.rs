@@ -108,6 +108,8 @@ impl FileSystem {
                 found.insert(*ino, Found { before, kept, runs: Vec::new(), is_partial: false });
             }
         }
+        // Early data has the tags of its file too, and its writer frees it when the link fails.
+        let _bar = if found.is_empty() { None } else { Some(self.disk().bar_early().await?) };
         // An inode that a repair has replaced may have a mark in its generation.
         let (mut sweep, marks) = (Sweep::new(self.disk()), (u64::from(self.disk().snapshots().made.0) + 1).next_power_of_two());
         while !found.is_empty()
