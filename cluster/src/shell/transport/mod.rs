@@ -18,6 +18,7 @@ mod link;
 mod measure;
 mod members;
 mod probe;
+mod records;
 mod sessions;
 mod socket;
 #[doc(hidden)]
@@ -46,7 +47,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::io::AsyncRead;
 use tokio::task::JoinSet;
-use tokio_rustls::TlsConnector;
 
 /// The requested size of the UDP socket's buffers.
 const SOCKET_BYTES: usize = 8 << 20;
@@ -142,7 +142,7 @@ pub(crate) struct Shared {
     /// The settings of [`Line::Gauge`].
     gauge_client: quinn::ClientConfig,
     /// Connects to peers for bulk data.
-    connector: TlsConnector,
+    connector: Arc<rustls::ClientConfig>,
     peers: RwLock<VecMap<NodeId, PeerState>>,
     /// The members, as far as this node knows.
     roll: RwLock<Roll>,
@@ -184,7 +184,7 @@ impl QuicTransport {
             let idle = options.timing.dead.max(IDLE_MIN);
             let transport = Arc::new(tls::transport_config(idle)?);
             let (server, client) = (tls::server_tls(&options.identity)?, tls::client_tls(&options.identity)?);
-            let (acceptor, connector) = (Arc::new(server.clone()).into(), Arc::new(client.clone()).into());
+            let (acceptor, connector) = tls::for_records(server.clone(), client.clone());
             let (server, client) = (tls::server_config(server, transport.clone())?, tls::client_config(client, transport)?);
             let mut gauge_client = client.clone();
             gauge_client.transport_config(Arc::new(measure::transport_config(idle)?));

@@ -20,7 +20,6 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
-use tokio_rustls::TlsAcceptor;
 
 /// The maximum number of tethers that are accepted at the same time.
 const TETHERS_MAX: usize = 1024;
@@ -42,7 +41,7 @@ pub(super) fn keep_alive(stream: &TcpStream, idle: Duration) {
 }
 
 /// Accepts tethers and holds each until the other end closes it. Connections that carry data go to `bulk`.
-pub(super) async fn accept(shared: Weak<Shared>, listener: TcpListener, acceptor: TlsAcceptor, idle: Duration) {
+pub(super) async fn accept(shared: Weak<Shared>, listener: TcpListener, acceptor: Arc<rustls::ServerConfig>, idle: Duration) {
     let held = Arc::new(tokio::sync::Semaphore::new(TETHERS_MAX));
     // Dropped with this task, so the tethers end together with the other tasks of the process.
     let mut tasks = tokio::task::JoinSet::new();

@@ -217,8 +217,24 @@ pub(super) fn server_config(
     Ok(config)
 }
 
-fn client(checks_name: bool) -> io::Result<rustls::ConfigBuilder<rustls::ClientConfig, WantsClientCert>> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+/// Adapts the settings of both ends to TCP, where `records` encrypts the data and keeps no tickets.
+pub(super) fn for_records(
+    mut server: rustls::ServerConfig,
+    mut client: rustls::ClientConfig,
+) -> (Arc<rustls::ServerConfig>, Arc<rustls::ClientConfig>) {
+    (server.enable_secret_extraction, server.send_tls13_tickets) = (true, 0);
+    (client.enable_secret_extraction, client.resumption) = (true, rustls::client::Resumption::disabled());
+    (Arc::new(server), Arc::new(client))
+}
+
+type ClientBuilder = rustls::ConfigBuilder<rustls::ClientConfig, WantsClientCert>;
+
+fn client(checks_name: bool) -> io::Result<ClientBuilder> {
+    client_with(rustls::crypto::ring::default_provider(), checks_name)
+}
+
+pub(super) fn client_with(provider: CryptoProvider, checks_name: bool) -> io::Result<ClientBuilder> {
+    let provider = Arc::new(provider);
     let servers = KeyOwner::new(&provider, checks_name);
     let builder = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
