@@ -72,7 +72,8 @@ impl Channel {
 pub struct Message {
     /// The layer's own encoding (`postcard`).
     pub head: Bytes,
-    /// Bulk data, in order. Each part keeps its length.
+    /// Bulk data, in order. Each part keeps its length, except on [`Channel::Mirror`]. There the parts are whole blocks, and the
+    /// transport may join or split them at the boundaries of blocks.
     pub parts: Vec<Bytes>,
 }
 

@@ -122,11 +122,6 @@ impl BlockWrite {
             data: self.data.as_ref().map(|data| data.slice(blocks.start as usize * BLOCK_SIZE..blocks.end as usize * BLOCK_SIZE)),
         }
     }
-
-    /// The write of each block.
-    pub fn singles(&self) -> impl Iterator<Item = BlockWrite> {
-        (0..self.len).map(|n| self.part(n..n + 1))
-    }
 }
 
 /// Writes that become durable together. If a crash comes first, none of them does.

@@ -75,7 +75,7 @@ enum Attempt {
 struct Group {
     ticket: u64,
     writes: WriteGroup,
-    /// The digests of the writes with contents. The group and all later ones wait while this is `None`.
+    /// The digests of the blocks with contents. The group and all later ones wait while this is `None`.
     digests: Option<Vec<Digest>>,
     /// The approximate size of its message.
     bytes: usize,
@@ -88,14 +88,23 @@ struct Group {
 
 fn bytes_of(group: &WriteGroup) -> usize {
     let tags = |len: u32| (len as usize * TAG_BYTES).max(BLOCK_SIZE / 8);
-    group.writes.iter().map(|w| tags(w.len) + w.data.as_ref().map_or(0, Bytes::len)).sum()
+    group.writes.iter().map(|w| if w.data.is_some() { w.len as usize * (tags(1) + BLOCK_SIZE) } else { tags(w.len) }).sum()
 }
 
 impl Group {
     fn head(&self, mirror: MirrorId, writer: Writer, epoch: Epoch, completed_upto: u64, clock: u64) -> WriteHead {
         let version = Version::new(epoch, self.counter);
-        let mut digests = self.digests.iter().flatten();
-        let slots = self.writes.writes.iter().map(|w| (w, w.data.as_ref().and_then(|_| digests.next())));
+        let (mut digests, mut slots) = (self.digests.iter().flatten(), Vec::with_capacity(self.writes.weight()));
+        for w in &self.writes.writes {
+            // Each block with contents has a checksum of its own.
+            let has_data = w.data.is_some();
+            let (count, len) = if has_data { (w.len, 1) } else { (1, w.len) };
+            slots.extend((0..count).map(|n| {
+                let (index, tag) = (w.block.index + n, w.tag.nth(n));
+                let checksum = seal(mirror, index, version, &tag, has_data.then(|| digests.next()).flatten());
+                Slot { index, len, tag, version, has_data, lost: false, checksum }
+            }));
+        }
         WriteHead {
             mirror,
             mode: WriteMode::Normal,
@@ -104,17 +113,7 @@ impl Group {
             completed_upto,
             clock,
             fresh_data: self.writes.fresh_data,
-            slots: slots
-                .map(|(w, digest)| Slot {
-                    index: w.block.index,
-                    len: w.len,
-                    tag: w.tag,
-                    version,
-                    has_data: w.data.is_some(),
-                    lost: false,
-                    checksum: seal(mirror, w.block.index, version, &w.tag, digest),
-                })
-                .collect(),
+            slots,
         }
     }
 
@@ -153,7 +152,7 @@ pub(crate) struct ClientCore {
 }
 
 impl ClientCore {
-    /// Queues a group, whose writes with contents have one block each. The caller must call `pump` to send it.
+    /// Queues a group. The caller must call `pump` to send it.
     pub(crate) fn submit(
         &mut self,
         mirror: MirrorId,

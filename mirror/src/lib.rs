@@ -12,6 +12,7 @@ pub mod api;
 mod bitmap;
 mod client;
 mod completions;
+mod contents;
 mod digests;
 mod events;
 pub mod format;

@@ -1,9 +1,10 @@
 //! Messages between clients and disk servers (`Channel::Mirror`). Heads are encoded with `postcard`. Contents of blocks
-//! travel as parts of the message, in the order of the slots that have contents.
+//! travel as parts of the message, in the order of the slots that have contents. A part has one block or several.
 //!
 //! Invariant: the receiver checks counts against limits, and parts against slots, before it uses either.
 
 use crate::api::{Kind, Ownership, Space, Tag, Version, WriteGroup};
+use crate::contents::count_blocks;
 use crate::format::{Addr, Checksum, Digest, TagEntry, seal, tag_block_of};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, DiskId, Epoch, Incarnation, Message, MirrorId, NodeId};
@@ -338,20 +339,20 @@ impl Wire {
     /// Decodes a message; `None` if it is malformed.
     pub(crate) fn decode(message: &Message) -> Option<Wire> {
         let wire: Wire = postcard::from_bytes(&message.head).ok()?;
-        if message.parts.iter().any(|p| p.len() != BLOCK_SIZE) {
+        if message.parts.iter().any(|p| p.is_empty() || !p.len().is_multiple_of(BLOCK_SIZE)) {
             return None;
         }
         let expected = match &wire {
-            Wire::Request { request: Request::Write(head), .. } => head.parts()?,
+            Wire::Request { request: Request::Write(head), .. } => head.blocks()?,
             Wire::Reply { reply: Reply::Blocks(found), .. } => {
                 found.iter().filter(|f| matches!(f, Found::Block { has_data: true, .. })).count()
             }
             Wire::Reply { reply: Reply::Uncertain { groups, .. }, .. } => {
-                groups.iter().try_fold(0usize, |n, g| Some(n + g.parts()?))?
+                groups.iter().try_fold(0usize, |n, g| Some(n + g.blocks()?))?
             }
             _ => 0,
         };
-        (message.parts.len() == expected).then_some(wire)
+        (count_blocks(&message.parts) == expected).then_some(wire)
     }
 }
 
@@ -371,8 +372,8 @@ impl WriteHead {
         places.windows(2).all(|pair| pair[0].1 <= pair[1].0)
     }
 
-    /// Number of parts that belong to the write; `None` if it has too many slots.
-    pub(crate) fn parts(&self) -> Option<usize> {
+    /// Number of blocks that belong to the write; `None` if it has too many slots.
+    pub(crate) fn blocks(&self) -> Option<usize> {
         (self.weight() <= WriteGroup::BLOCKS_MAX).then(|| self.slots.iter().filter(|s| s.has_data).count())
     }
 }

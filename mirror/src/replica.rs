@@ -17,6 +17,7 @@
 
 use crate::api::{Kind, Version};
 use crate::bitmap::Bitmap;
+use crate::contents::Contents;
 use crate::format::{Addr, Checksum, FEATURE_ONE_FLUSH, Geometry, Label, TAG_BYTES, TagEntry, Zones, tag_block_of, tag_bytes_of};
 use crate::log::{LogSlot, LogState, Mark, Record, RecordKind, SKIPPED_MAX, Skipped};
 use crate::message::{Damage, Slot, WriteHead, WriteMode, Writer};
@@ -24,6 +25,7 @@ use bytes::Bytes;
 use cluster::{BLOCK_SIZE, Epoch, MirrorId, VecMap, VecSet};
 use lru::LruCache;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 
 /// Counter part of a version.
 pub(crate) fn counter(version: Version) -> u64 {
@@ -35,8 +37,7 @@ pub(crate) fn counter(version: Version) -> u64 {
 pub(crate) struct Incoming {
     pub kind: RecordKind,
     pub head: WriteHead,
-    /// Contents of each slot.
-    pub data: Vec<Option<Bytes>>,
+    pub data: Contents,
     /// First block of the mirror's copy.
     pub base: Addr,
     /// The epoch in which the server accepted it.
@@ -58,13 +59,13 @@ impl Incoming {
             fresh_data: false,
             slots: Vec::new(),
         };
-        Incoming { kind: RecordKind::Forget, head, data: Vec::new(), base: 0, epoch, is_syncing: false }
+        Incoming { kind: RecordKind::Forget, head, data: Contents::default(), base: 0, epoch, is_syncing: false }
     }
 
     /// Maximum number of blocks that it can take in the log.
     pub(crate) fn log_blocks_max(&self) -> u64 {
         let skipped = if self.has_runs() { SKIPPED_MAX / BLOCK_SIZE } else { 0 };
-        (2 + self.head.slots.len() / 63 + skipped + self.data.iter().flatten().count()) as u64
+        (2 + self.head.slots.len() / 63 + skipped + self.data.count()) as u64
     }
 
     /// Whether it writes runs. These take little room in the log, but change many tags.
@@ -79,18 +80,32 @@ impl Incoming {
             && (matches!(slot.tag.kind, Kind::Data | Kind::Kept) || self.head.mode != WriteMode::Normal)
     }
 
-    fn tag_blocks(&self) -> impl Iterator<Item = u32> {
-        self.head.slots.iter().flat_map(|slot| slot.tag_blocks(self.base))
+    /// The blocks that it writes, with neighbours joined.
+    fn spans(&self) -> impl Iterator<Item = Range<Addr>> {
+        let end = |slot: &Slot| slot.addr(self.base) + u64::from(slot.len);
+        let runs = self.head.slots.chunk_by(move |a, b| end(a) == b.addr(self.base));
+        runs.map(move |run| run[0].addr(self.base)..end(&run[run.len() - 1]))
     }
+
+    fn tag_blocks(&self) -> impl Iterator<Item = u32> {
+        self.spans().flat_map(|span| tag_block_of(span.start)..=tag_block_of(span.end - 1))
+    }
+}
+
+/// Whether no block occurs twice in a batch.
+fn are_apart(writes: &[Incoming]) -> bool {
+    let mut spans = Vec::from_iter(writes.iter().flat_map(Incoming::spans));
+    spans.sort_unstable_by_key(|span| span.start);
+    spans.windows(2).all(|pair| pair[0].end <= pair[1].start)
 }
 
 /// A group that may not be complete on all members.
 #[derive(Clone, Debug)]
 pub(crate) struct Uncertain {
     pub head: WriteHead,
-    /// Contents of each slot. After a restart, those that are not in the log are `None`. Until then all stay in memory. The block
+    /// Contents of the slots. After a restart, those that are not in the log are missing. Until then all stay in memory. The block
     /// may have later contents by now, and a recovery that is interrupted must not leave these on another copy.
-    pub data: Vec<Option<Bytes>>,
+    pub data: Contents,
     pub base: Addr,
     pub epoch: Epoch,
     /// Sequence number of the group's record.
@@ -99,7 +114,7 @@ pub(crate) struct Uncertain {
 
 /// The writes for a batch of incoming groups.
 pub(crate) struct Plan {
-    /// Blocks that go directly to their place, before the log: (data block, contents).
+    /// Blocks that go directly to their place, before the log: (first data block, contents).
     pub home: Vec<(Addr, Bytes)>,
     /// Whether the records may follow these blocks without a flush, because a replay checks them.
     pub is_hasty: bool,
@@ -269,6 +284,11 @@ impl DiskCore {
         self.generation
     }
 
+    /// Grows with each change of a block.
+    pub(crate) fn changes(&self) -> u64 {
+        self.changes
+    }
+
     /// Adds a tag block. If it could not be read, all its tags are damaged. If a checkpoint has ended since the read, this
     /// adds nothing, and the caller must read the block again.
     pub(crate) fn install_tags(&mut self, block: u32, read: std::io::Result<Bytes>, generation: u64) {
@@ -319,7 +339,12 @@ impl DiskCore {
 
     /// The block's tag entry. The outer `None` means that its tag block is not in memory, the inner one that the tag is damaged.
     fn entry(&mut self, addr: Addr) -> Option<Option<TagEntry>> {
-        let tags = self.tags.get(&tag_block_of(addr))?;
+        let block = tag_block_of(addr);
+        // Neighbours share their tag block, so a run needs no look-up for most of them.
+        if self.tags.peek_mru().is_none_or(|(last, _)| *last != block) {
+            self.tags.get(&block)?;
+        }
+        let (_, tags) = self.tags.peek_mru()?;
         let entry = tags.bytes.get(tag_bytes_of(addr)).and_then(|b| TagEntry::decode(b, addr));
         // If an allocated block counts as "never written", its tag was lost.
         Some(entry.filter(|e| e.version != Version(0) || !self.is_allocated(addr)))
@@ -447,18 +472,19 @@ impl DiskCore {
 
     /// Whether a batch with fresh data needs only one flush. If one of its groups freed such a block again, the next batch could
     /// reuse the block before its own record is durable. A replay would then take this batch for a torn one.
-    fn may_hurry(&self, writes: &[Incoming]) -> bool {
+    fn may_hurry(&self, writes: &[Incoming], are_apart: bool) -> bool {
         if self.label.features & FEATURE_ONE_FLUSH == 0 || !writes.iter().any(|write| write.head.fresh_data) {
             return false;
         }
         let mut fresh = BTreeSet::new();
-        writes.iter().all(|write| {
-            let blocks = |slot: &Slot| slot.addr(write.base)..slot.addr(write.base) + u64::from(slot.len);
-            let is_apart = fresh.is_empty() || write.head.slots.iter().all(|slot| fresh.range(blocks(slot)).next().is_none());
-            let direct = write.head.slots.iter().filter(|slot| write.may_bypass(slot));
-            fresh.append(&mut direct.map(|slot| slot.addr(write.base)).collect());
-            is_apart
-        })
+        are_apart
+            || writes.iter().all(|write| {
+                let blocks = |slot: &Slot| slot.addr(write.base)..slot.addr(write.base) + u64::from(slot.len);
+                let is_apart = fresh.is_empty() || write.head.slots.iter().all(|slot| fresh.range(blocks(slot)).next().is_none());
+                let direct = write.head.slots.iter().filter(|slot| write.may_bypass(slot));
+                fresh.append(&mut direct.map(|slot| slot.addr(write.base)).collect());
+                is_apart
+            })
     }
 
     /// Decides what each incoming group changes, and lays out the writes.
@@ -467,16 +493,17 @@ impl DiskCore {
         self.pinned = writes.iter().flat_map(Incoming::tag_blocks).collect();
         let start = self.log.head();
         let (mut sequence, mut chain) = (start.sequence, start.chain);
-        let mut batch: BTreeMap<Addr, TagEntry> = BTreeMap::new();
-        let is_hasty = self.may_hurry(&writes);
+        // The planned entries matter only if a block occurs twice.
+        let (mut batch, are_apart) = (BTreeMap::<Addr, TagEntry>::new(), are_apart(&writes));
+        let is_hasty = self.may_hurry(&writes, are_apart);
         let mut plan = Plan { home: Vec::new(), is_hasty, pos: start.pos, parts: Vec::new(), records: Vec::new() };
         #[cfg(test)]
         let is_hasty = is_hasty && !self.hides_haste;
-        let count = writes.len();
-        for (number, write) in (1..).zip(writes) {
+        for write in writes {
             let (mut skipped, mut bits) = (Skipped::default(), 0..);
             let mut slots = Vec::with_capacity(write.head.slots.len());
-            let mut payload = Vec::new();
+            // The slots whose contents go directly home.
+            let (mut payload, mut home) = (Vec::new(), Vec::<Range<usize>>::new());
             for i in 0..write.head.slots.len() {
                 let slot = write.head.slots[i];
                 let addr = slot.addr(write.base);
@@ -485,7 +512,7 @@ impl DiskCore {
                         let now = self.planned_entry(&batch, addr);
                         if !self.replaces(&write, &slot, now) {
                             skipped.insert(bit);
-                        } else if number < count {
+                        } else if !are_apart {
                             // Later groups compare only the version, which all blocks of the run share.
                             batch.insert(addr, slot.entry());
                         }
@@ -517,21 +544,22 @@ impl DiskCore {
                     && (is_empty || !self.is_allocated(addr))
                     && !self.overlay.contains_key(&addr)
                     && !self.writing_home.contains(&addr);
-                let mut in_log = false;
-                if applied {
+                if applied && !are_apart {
                     batch.insert(addr, slot.entry());
                 }
-                match &write.data[i] {
-                    Some(data) if applied && direct => plan.home.push((addr, data.clone())),
-                    // A repeated group is uncertain again. After a restart, other copies need it as its writer sent it.
-                    Some(data) if applied || write.head.wseq != 0 => {
-                        payload.push(data.clone());
-                        in_log = true;
-                    }
-                    _ => {}
+                let goes_home = applied && direct;
+                match home.last_mut().filter(|run| run.end == i && write.head.slots[i - 1].index + 1 == slot.index) {
+                    _ if !goes_home => {}
+                    Some(run) => run.end += 1,
+                    None => home.push(i..i + 1),
                 }
+                // A repeated group is uncertain again. After a restart, other copies need it as its writer sent it.
+                let in_log = !goes_home && (applied || write.head.wseq != 0) && write.data.has(i);
+                payload.extend(in_log.then(|| write.data.get(i)).flatten());
                 slots.push(LogSlot { slot, in_log, applied });
             }
+            let home = home.into_iter().flat_map(|run| write.data.within(run));
+            plan.home.extend(home.map(|(i, part)| (write.head.slots[i].addr(write.base), part)));
             // The group may have become certain while its carry record was queued. A replay must not make it uncertain again.
             let key = (write.head.writer, write.head.wseq);
             let is_certain = write.kind == RecordKind::Carry
@@ -565,28 +593,27 @@ impl DiskCore {
         for (record, sum, write) in plan.records {
             self.marks.push_back(self.log.head());
             self.log.append(record.blocks(), sum);
-            let mut data = write.data;
-            self.apply(&record, &mut data, true);
+            self.apply(&record, write.data, true);
         }
         self.pinned.clear();
         self.durable = self.log.head().sequence - 1;
     }
 
-    /// Applies a record, at commit or at replay. For each slot, `data` holds the contents if they are in memory.
-    fn apply(&mut self, record: &Record, data: &mut Vec<Option<Bytes>>, live: bool) {
+    /// Applies a record, at commit or at replay. `data` has the contents that are in memory.
+    fn apply(&mut self, record: &Record, data: Contents, live: bool) {
         self.clock = record.slots.iter().map(|s| counter(s.slot.version)).fold(self.clock, u64::max);
         let is_mixed = record.direct().next().is_some();
         for (i, n) in record.applied() {
             let s = &record.slots[i];
             let addr = s.slot.addr(record.base) + u64::from(n);
             self.set_entry(addr, s.slot.nth_entry(record.mirror, n));
-            match data.get(i).cloned().flatten() {
-                Some(data) if s.in_log => {
+            match s.in_log.then(|| data.get(i)).flatten() {
+                Some(data) => {
                     // The block waits for a checkpoint, and must not keep the buffer of its group's fresh data alive.
                     let data = if is_mixed { Bytes::copy_from_slice(&data) } else { data };
                     self.overlay.insert(addr, Pending { data, sequence: record.sequence });
                 }
-                _ => {
+                None => {
                     self.overlay.remove(&addr);
                 }
             }
@@ -618,7 +645,6 @@ impl DiskCore {
                         fresh_data: false,
                         slots: record.slots.iter().map(|s| s.slot).collect(),
                     };
-                    let data = std::mem::take(data);
                     let group = Uncertain { head, data, base: record.base, epoch: record.epoch, sequence: record.sequence };
                     groups.insert((record.writer, record.wseq), group);
                 }
@@ -692,7 +718,7 @@ impl DiskCore {
             .filter(|g| g.sequence < upto)
             .map(|g| Incoming {
                 kind: RecordKind::Carry,
-                data: vec![None; g.head.slots.len()],
+                data: Contents::default(),
                 head: g.head.clone(),
                 base: g.base,
                 epoch: g.epoch,
@@ -808,7 +834,7 @@ impl DiskCore {
         self.marks.push_back(self.log.head());
         self.log.append(blocks, sum);
         let mut at = 0;
-        let mut data: Vec<_> = record
+        let data = record
             .slots
             .iter()
             .map(|s| {
@@ -818,7 +844,7 @@ impl DiskCore {
                 })
             })
             .collect();
-        self.apply(record, &mut data, false);
+        self.apply(record, data, false);
         self.durable = record.sequence;
     }
 

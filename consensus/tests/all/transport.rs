@@ -107,8 +107,8 @@ async fn messages_arrive_in_order_with_their_parts() {
         let Event::Message(from, life, m) = next(&mut b).await else { panic!("a session ended") };
         assert_eq!((from, life), (NodeId(1), Incarnation(1)));
         assert_eq!(&m.head[..], &i.to_le_bytes());
-        assert_eq!(m.parts.len(), (i % 4) as usize);
-        assert!(m.parts.iter().all(|p| p.len() == 4096 && p.iter().all(|x| *x == i as u8)));
+        assert!(m.parts.iter().all(|p| p.len() % 4096 == 0));
+        assert!(m.parts.concat() == vec![i as u8; 4096 * (i % 4) as usize]);
     }
     a.transport.send(NodeId(1), Channel::Token, Message::new("to myself"));
     let mut a = a;

@@ -6,6 +6,7 @@
 
 use crate::api::{BlockRead, Completion, MirrorError, Mirrors, Ownership, RegionFree, Space, Tag, Version, WriteGroup};
 use crate::client::{ClientCore, FIRST_COUNTER, Facts, Output, Target};
+use crate::contents::count_blocks;
 use crate::digests::digests;
 use crate::events::MirrorEvent;
 use crate::format::Digest;
@@ -458,8 +459,9 @@ impl Client {
     }
 }
 
-pub(super) fn digests_of(blocks: &[Bytes]) -> Vec<Digest> {
-    digests(&Vec::from_iter(blocks.iter().map(|block| &block[..])))
+/// The digest of each block of some parts.
+pub(super) fn digests_of(parts: &[Bytes]) -> Vec<Digest> {
+    digests(&Vec::from_iter(parts.iter().flat_map(|part| part.chunks(BLOCK_SIZE))))
 }
 
 /// Copies of a mirror on disks that can be reached.
@@ -498,7 +500,7 @@ impl Mirrors for Client {
         &self,
         writer: Option<Incarnation>,
         mirror: MirrorId,
-        mut group: WriteGroup,
+        group: WriteGroup,
     ) -> BoxFuture<'static, Result<Version, MirrorError>> {
         let bad = {
             let view = self.cluster.view().borrow().clone();
@@ -522,16 +524,9 @@ impl Mirrors for Client {
             return Box::pin(std::future::ready(Err(MirrorError::Shutdown)));
         }
         let running = meters::WRITE.begin();
-        // Each block has a checksum of its own.
-        for write in std::mem::take(&mut group.writes) {
-            match write.data {
-                Some(_) if write.len > 1 => group.writes.extend(write.singles()),
-                _ => group.writes.push(write),
-            }
-        }
         let contents: Vec<Bytes> = group.writes.iter().filter_map(|write| write.data.clone()).collect();
-        meters::WRITE.moved(contents.len() * BLOCK_SIZE);
-        let digests = (contents.len() < HASH_ASIDE_MIN).then(|| digests_of(&contents));
+        meters::WRITE.moved(count_blocks(&contents) * BLOCK_SIZE);
+        let digests = (count_blocks(&contents) < HASH_ASIDE_MIN).then(|| digests_of(&contents));
         let is_hashed = digests.is_some();
         let (tx, rx) = oneshot::channel();
         let ticket = {

@@ -34,7 +34,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, oneshot};
 
-/// Maximum number of blocks in one read or write of the device.
+/// The number of blocks from which a read or write of the device takes no further ones.
 const RUN_BLOCKS_MAX: usize = 256;
 /// Number of parallel writes that send fresh contents home, before the log records them.
 const FRESH_PARALLEL: usize = 4;
@@ -659,7 +659,8 @@ impl Disk {
                     break;
                 }
                 size += group.head.slots.len() * (BLOCK_SIZE + 80);
-                groups.push((group.head.clone(), group.data.clone(), group.base));
+                let data = Vec::from_iter((0..group.head.slots.len()).map(|slot| group.data.get(slot)));
+                groups.push((group.head.clone(), data, group.base));
             }
         });
         let mut out = Vec::with_capacity(groups.len());
@@ -759,10 +760,11 @@ fn runs(start: u64, blocks: Vec<(impl Into<u64>, Bytes)>) -> impl Iterator<Item 
     let mut blocks = blocks.into_iter().map(|(at, data)| (at.into(), data)).peekable();
     std::iter::from_fn(move || {
         let (first, data) = blocks.next()?;
-        let mut run = vec![data];
-        while run.len() < RUN_BLOCKS_MAX
-            && let Some((_, data)) = blocks.next_if(|(at, _)| *at == first + run.len() as u64)
+        let (mut len, mut run) = (data.len() / BLOCK_SIZE, vec![data]);
+        while len < RUN_BLOCKS_MAX
+            && let Some((_, data)) = blocks.next_if(|(at, _)| *at == first + len as u64)
         {
+            len += data.len() / BLOCK_SIZE;
             run.push(data);
         }
         Some((start + first, run))

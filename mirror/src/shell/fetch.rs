@@ -3,6 +3,7 @@
 //! Invariant: a read returns data only while the node lease is valid and the node is a member.
 
 use crate::api::{BlockRead, Kind, MirrorError, Tag, Version};
+use crate::contents::singles;
 use crate::events::{MirrorEvent, show};
 use crate::format::{Checksum, Digest, seal};
 use crate::message::{Damage, Found, FoundTag, READ_BLOCKS_MAX, Reply, Request, Slot, TAGS_MAX, WriteHead, WriteMode, Writer};
@@ -229,7 +230,7 @@ impl Client {
 /// Prepares the contents in a reply for `check_found`.
 pub(crate) fn with_digests(parts: Vec<Bytes>) -> impl Iterator<Item = (Bytes, Digest)> {
     let digests = digests_of(&parts);
-    parts.into_iter().zip(digests)
+    singles(parts).zip(digests)
 }
 
 /// Checks a block that was read, and returns it. Also returns its checksum and whether it has contents, unless the block

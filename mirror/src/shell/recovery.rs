@@ -225,7 +225,7 @@ async fn theirs(client: &Client, view: &View, mirror: MirrorId, node: NodeId, di
     loop {
         match client.ask(view.epoch(), node, disk, Request::Uncertain { mirror, after }).await {
             Some((Reply::Uncertain { groups: some, more }, parts)) => {
-                let mut parts = parts.into_iter();
+                let mut parts = crate::contents::singles(parts);
                 let last = some.last().map(|h| (h.writer, h.wseq));
                 for head in some {
                     let data: Vec<_> = head.slots.iter().map(|s| if s.has_data { parts.next() } else { None }).collect();
@@ -272,5 +272,5 @@ pub(crate) fn renew(epoch: Epoch, mut head: WriteHead, data: Vec<Option<Bytes>>,
     head.fresh_data = false;
     // Nothing is certain before all members are done: a peer that has not asked yet must find the same groups.
     head.completed_upto = 0;
-    Incoming { kind: RecordKind::Write, head, data: contents, base: 0, epoch, is_syncing: false }
+    Incoming { kind: RecordKind::Write, head, data: contents.into_iter().collect(), base: 0, epoch, is_syncing: false }
 }

@@ -73,7 +73,7 @@ impl Replies {
         let (reply, parts) = server.serve(epoch, disk, request).await;
         let message = Wire::Reply { id, epoch, reply }.encode(parts);
         // Without their heads, two replies of 1 MiB fit into the share.
-        let bytes = (message.parts.len() * BLOCK_SIZE).max(message.head.len());
+        let bytes = (message.len() - message.head.len()).max(message.head.len());
         let (size, mut views) = (Size::of(bytes), self.cluster.view());
         tokio::select! {
             biased;

@@ -413,6 +413,7 @@ async fn write(
         slots,
     };
     let (base, is_syncing) = (copy.base, copy.is_syncing());
-    let incoming = Incoming { kind: RecordKind::Write, head, data, base, epoch: view.epoch(), is_syncing };
+    let incoming =
+        Incoming { kind: RecordKind::Write, head, data: data.into_iter().collect(), base, epoch: view.epoch(), is_syncing };
     (client.server.write_copy(&copy.disk, incoming).await == Outcome::Written).then_some(())
 }

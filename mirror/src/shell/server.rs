@@ -8,6 +8,7 @@
 
 use crate::api::{Space, Version};
 use crate::completions::Completions;
+use crate::contents::Contents;
 use crate::events::MirrorEvent;
 use crate::format::Addr;
 use crate::log::RecordKind;
@@ -262,12 +263,8 @@ impl Server {
             return Err(Reply::Refused);
         }
         self.completions.lock().note(head.writer, head.mirror, head.completed_upto);
-        let mut parts = parts.into_iter();
-        let mut data = Vec::with_capacity(head.slots.len());
-        for slot in &head.slots {
-            data.push(if slot.has_data { Some(parts.next().ok_or(Reply::Refused)?) } else { None });
-            self.clock.fetch_max(counter(slot.version), Ordering::AcqRel);
-        }
+        let data = Contents::of(&head.slots, parts).ok_or(Reply::Refused)?;
+        self.clock.fetch_max(head.slots.iter().map(|slot| counter(slot.version)).max().unwrap_or(0), Ordering::AcqRel);
         let is_syncing = copy.is_syncing();
         let Copy { disk, base, .. } = copy;
         if head.mode == WriteMode::Normal && !disk.with(|c| c.follows(epoch, &head)) {
@@ -307,7 +304,6 @@ impl Server {
                 incoming.kind = RecordKind::Write;
                 incoming.head.mode = WriteMode::Clear;
                 incoming.head.slots = blocks.iter().map(|index| Slot { index: *index, len: 1, ..Slot::default() }).collect();
-                incoming.data = vec![None; blocks.len()];
                 incoming.base = area.base;
             }
             let done = Box::new(move |outcome| _ = tx.send(outcome));

@@ -136,7 +136,7 @@ impl Copy {
     pub fn flush(&mut self) -> Option<Message> {
         let message = self.queue.pop_front()?;
         let Message { epoch, head, .. } = message.clone();
-        let data = vec![None; head.slots.len()];
+        let data = crate::contents::Contents::default();
         self.write(Incoming { kind: RecordKind::Write, head, data, base: 0, epoch, is_syncing: false });
         Some(message)
     }

@@ -49,7 +49,7 @@ fn incoming(wseq: u64, completed_upto: u64, fresh: bool, writes: &[(u32, u64)]) 
     let writer = Writer { node: NodeId(1), incarnation: Incarnation(1) };
     let (mode, clock) = (WriteMode::Normal, crate::replica::counter(version));
     let head = WriteHead { mirror: M, mode, writer, wseq, completed_upto, clock, fresh_data: fresh, slots };
-    Incoming { kind: RecordKind::Write, head, data, base: 100, epoch: Epoch(1), is_syncing: false }
+    Incoming { kind: RecordKind::Write, head, data: data.into_iter().collect(), base: 100, epoch: Epoch(1), is_syncing: false }
 }
 
 async fn contents(disk: &Disk, blocks: u32) -> BTreeMap<u32, u64> {
@@ -213,7 +213,7 @@ async fn a_logged_block_releases_its_message() {
     disk.write_wait(incoming(1, 0, false, &[(0, 7)])).await;
     let mut group = incoming(2, 1, true, &[(0, 8), (1, 8)]);
     let message = Bytes::from([block(8), block(8)].concat());
-    group.data = vec![Some(message.slice(..BLOCK_SIZE)), Some(message.slice(BLOCK_SIZE..))];
+    group.data = crate::contents::Contents::of(&group.head.slots, vec![message.clone()]).unwrap();
     disk.write_wait(group).await;
     let Got::Block(_, Some(kept)) = disk.read(&[100]).await.unwrap().remove(0) else { panic!("the block is lost") };
     assert!(kept == block(8) && kept.as_ptr() != message.as_ptr());

@@ -25,6 +25,7 @@
 //! requests for leases (the shell), the freeing of blocks (`writeback`).
 
 mod floor;
+mod pending;
 mod streams;
 mod wishes;
 
@@ -35,6 +36,7 @@ use crate::api::{Extent, Mode, Use};
 use crate::tokens::holder::Forgotten;
 use cluster::{BlockNo, MirrorId, Revision, VecSet};
 use mirror::{REGION_BLOCKS, Space};
+use pending::{Pending, PendingBlocks};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use streams::Streams;
@@ -58,15 +60,6 @@ const WORDS: usize = (REGION_BLOCKS / 64) as usize;
 
 /// A region: its mirror, and its number within the mirror.
 pub type RegionId = (MirrorId, u32);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Pending {
-    Unwritten,
-    Adopted,
-    /// It has early data, which is neither linked nor freed yet.
-    Early,
-    Written,
-}
 
 /// The size of the file that wants blocks. Only the data of a compact file system has one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -197,7 +190,7 @@ pub struct Outcome {
 #[derive(Clone, Debug, Default)]
 pub struct Allocator {
     regions: BTreeMap<RegionId, Region>,
-    pending: BTreeMap<BlockNo, Pending>,
+    pending: PendingBlocks,
     /// Blocks that an operation of this node has freed, and that have not come back yet. True if the region has been leased here
     /// ever since. Otherwise another node may have allocated the block in the meantime.
     leaving: BTreeMap<BlockNo, bool>,
@@ -496,7 +489,7 @@ impl Allocator {
 
     /// Whether a block is allocated here and nothing of it is durable yet.
     pub fn is_pending(&self, block: BlockNo) -> bool {
-        self.pending.contains_key(&block)
+        self.pending.get(block).is_some()
     }
 
     /// Number of blocks allocated here that are not durable yet.
@@ -506,7 +499,7 @@ impl Allocator {
 
     /// Records that an operation writes to a block.
     pub fn wrote(&mut self, block: BlockNo, outcome: &mut Outcome) {
-        if let Some(p) = self.pending.get_mut(&block) {
+        if let Some(p) = self.pending.get_mut(block) {
             *p = Pending::Written;
             self.decided(block, outcome);
         }
@@ -514,7 +507,7 @@ impl Allocator {
 
     /// Records that a block gets early data. A call of `durable` or `unalloc` follows, unless the node departs.
     pub fn sent_early(&mut self, block: BlockNo, outcome: &mut Outcome) {
-        self.pending.entry(block).and_modify(|state| *state = Pending::Early);
+        self.pending.insert(block, Pending::Early);
         self.decided(block, outcome);
     }
 
@@ -538,7 +531,7 @@ impl Allocator {
 
     /// Records that a block is adopted as an inode.
     pub fn adopted(&mut self, block: BlockNo, outcome: &mut Outcome) {
-        if let Some(p) = self.pending.get_mut(&block) {
+        if let Some(p) = self.pending.get_mut(block) {
             if *p == Pending::Unwritten {
                 *p = Pending::Adopted;
             }
@@ -558,7 +551,7 @@ impl Allocator {
 
     /// Records that a block's first contents are durable.
     pub fn durable(&mut self, block: BlockNo, outcome: &mut Outcome) {
-        if self.pending.remove(&block).is_some() {
+        if self.pending.remove(block).is_some() {
             self.unreserve(block, outcome);
             let (id, i) = split(block);
             if let Some(r) = self.regions.get_mut(&id) {
@@ -578,7 +571,7 @@ impl Allocator {
     pub fn freed(&mut self, block: BlockNo, token: Forgotten, outcome: &mut Outcome) {
         let (id, i) = split(block);
         let was_ours = self.leaving.remove(&block) != Some(false);
-        self.pending.remove(&block);
+        self.pending.remove(block);
         self.unreserve(block, outcome);
         let asked = self.questions.contains_key(&block);
         self.decided(block, outcome);
@@ -608,7 +601,7 @@ impl Allocator {
     pub fn unalloc(&mut self, extent: Extent, outcome: &mut Outcome) {
         for k in 0..extent.len {
             let block = BlockNo::new(extent.start.mirror, extent.start.index + k);
-            match self.pending.get(&block) {
+            match self.pending.get(block) {
                 Some(Pending::Unwritten | Pending::Early) => self.freed(block, Forgotten::Absent, outcome),
                 Some(Pending::Adopted) => self.freed(block, Forgotten::Kept, outcome),
                 Some(Pending::Written) | None => {}
@@ -619,7 +612,7 @@ impl Allocator {
     /// Handles a question about a block as an inode. If the block has just been allocated, the answer must wait until its use
     /// is decided, and this returns false. Otherwise the block will not be allocated in this lease, and this returns true.
     pub fn asked(&mut self, block: BlockNo, question: Question) -> bool {
-        if self.pending.get(&block) == Some(&Pending::Unwritten) {
+        if self.pending.get(block) == Some(Pending::Unwritten) {
             self.questions.entry(block).or_default().push(question);
             return false;
         }
@@ -690,7 +683,7 @@ impl Allocator {
         }
         let range = join(id, 0)..=join(id, REGION_BLOCKS - 1);
         let busy: Vec<u32> = r.busy.iter().copied().collect();
-        let pending = self.pending.range(range.clone()).map(|(b, _)| split(*b).1);
+        let pending = self.pending.range(range.clone()).map(|(b, _)| split(b).1);
         let leaving = self.leaving.range(range).map(|(b, _)| split(*b).1);
         for i in busy.into_iter().chain(pending).chain(leaving) {
             r.set(i, false);
@@ -704,7 +697,7 @@ impl Allocator {
             r.closed = true;
         }
         let range = join(id, 0)..=join(id, REGION_BLOCKS - 1);
-        self.pending.range(range).filter(|(_, p)| **p == Pending::Written).map(|(b, _)| *b).collect()
+        self.pending.range(range).filter(|(_, p)| *p == Pending::Written).map(|(b, _)| b).collect()
     }
 
     /// Ends the lease of a region. Returns its reserved blocks, as indexes within the mirror.
@@ -713,7 +706,7 @@ impl Allocator {
         self.growing.retain(|g| g.region != id);
         let range = join(id, 0)..=join(id, REGION_BLOCKS - 1);
         self.leaving.range_mut(range.clone()).for_each(|(_, is_ours)| *is_ours = false);
-        let reserved: Vec<BlockNo> = self.pending.range(range).map(|(b, _)| *b).collect();
+        let reserved: Vec<BlockNo> = self.pending.range(range).map(|(b, _)| b).collect();
         self.reserved.extend(&reserved);
         reserved.into_iter().map(|b| b.index).collect()
     }
@@ -830,24 +823,27 @@ impl Allocator {
 
     /// Like `reset`, but keeps the blocks that the write-behind has. Call this when the node has lost its tokens.
     pub fn park(&mut self) {
-        let (mut pending, mut leaving) = (std::mem::take(&mut self.pending), std::mem::take(&mut self.leaving));
+        let (pending, mut leaving) = (std::mem::take(&mut self.pending), std::mem::take(&mut self.leaving));
         self.reset();
-        pending.retain(|_, state| *state == Pending::Written);
+        pending
+            .iter()
+            .filter(|(_, state)| *state == Pending::Written)
+            .for_each(|(block, state)| self.pending.insert(block, state));
         leaving.values_mut().for_each(|is_ours| *is_ours = false);
-        (self.pending, self.leaving) = (pending, leaving);
+        self.leaving = leaving;
     }
 
     /// Forgets blocks whose versions the write-behind has dropped. The next load of their region shows whether they are free.
     pub fn abandon(&mut self, blocks: Extent) {
         for block in blocks.blocks() {
-            self.pending.remove(&block);
+            self.pending.remove(block);
             self.leaving.remove(&block);
         }
     }
 
     /// Whether any of these blocks is allocated here, and not durable yet.
     pub fn has_pending(&self, blocks: Extent) -> bool {
-        self.pending.range(blocks.start..blocks.end()).next().is_some()
+        self.pending.range(blocks.start..=blocks.end()).any(|(block, _)| block < blocks.end())
     }
 
     /// Panics if an invariant is broken.
@@ -858,8 +854,8 @@ impl Allocator {
                 assert!(!r.get(*i), "{id:?}: {i} is busy and free");
             }
         }
-        for b in self.pending.keys().chain(self.leaving.keys()) {
-            let (id, i) = split(*b);
+        for b in self.pending.iter().map(|(block, _)| block).chain(self.leaving.keys().copied()) {
+            let (id, i) = split(b);
             assert!(self.regions.get(&id).is_none_or(|r| !r.get(i)), "{b} is free, and allocated or leaving");
         }
     }

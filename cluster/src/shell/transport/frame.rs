@@ -15,12 +15,16 @@
 //! Messages follow. Each has the length of the head (4 bytes), the number of parts (2 bytes), the lengths of the parts (4
 //! bytes each), the head, and the parts. All numbers are little-endian. Lengths are checked against [`MESSAGE_BYTES_MAX`]
 //! before anything is allocated.
+//!
+//! On the mirror's channel, each block is a part of its own in the stream. In memory, neighbouring blocks are one part.
 
+use crate::BLOCK_SIZE;
 use crate::buffer::{Buffer, poolable};
 use crate::ids::{Incarnation, NodeId};
 use crate::transport::{Channel, MESSAGE_BYTES_MAX, Message};
 use bytes::{BufMut, Bytes, BytesMut};
 use std::io;
+use std::iter::repeat_n;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// The version of the framing. Peers with another version are refused. Version 1 had no version of the channel's messages,
@@ -102,16 +106,23 @@ fn invalid(what: &str) -> io::Error {
 ///
 /// # Errors
 /// `InvalidInput` if the message is too large.
-pub(crate) fn encode(message: Message) -> io::Result<Vec<Bytes>> {
-    if message.len() > MESSAGE_BYTES_MAX || message.parts.len() > PARTS_MAX {
+pub(crate) fn encode(channel: Channel, message: Message) -> io::Result<Vec<Bytes>> {
+    let lens = || {
+        message.parts.iter().map(Bytes::len).flat_map(|len| match channel {
+            Channel::Mirror if len > 0 && len.is_multiple_of(BLOCK_SIZE) => repeat_n(BLOCK_SIZE, len / BLOCK_SIZE),
+            _ => repeat_n(len, 1),
+        })
+    };
+    let count = lens().count();
+    if message.len() > MESSAGE_BYTES_MAX || count > PARTS_MAX {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "the message is too large"));
     }
     let too_large = |_| io::Error::new(io::ErrorKind::InvalidInput, "the message is too large");
-    let mut b = BytesMut::with_capacity(6 + 4 * message.parts.len() + message.head.len());
+    let mut b = BytesMut::with_capacity(6 + 4 * count + message.head.len());
     b.put_u32_le(u32::try_from(message.head.len()).map_err(too_large)?);
-    b.put_u16_le(u16::try_from(message.parts.len()).map_err(too_large)?);
-    for part in &message.parts {
-        b.put_u32_le(u32::try_from(part.len()).map_err(too_large)?);
+    b.put_u16_le(u16::try_from(count).map_err(too_large)?);
+    for len in lens() {
+        b.put_u32_le(u32::try_from(len).map_err(too_large)?);
     }
     b.put_slice(&message.head);
     let mut chunks = Vec::with_capacity(1 + message.parts.len());
@@ -124,7 +135,7 @@ pub(crate) fn encode(message: Message) -> io::Result<Vec<Bytes>> {
 ///
 /// # Errors
 /// If the stream breaks, or the data is not a message (`InvalidData`).
-pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Message>> {
+pub(crate) async fn read(channel: Channel, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Message>> {
     let mut start = [0u8; 6];
     match stream.read(&mut start).await? {
         0 => return Ok(None),
@@ -144,16 +155,21 @@ pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Op
     }
     if total - head_len < ALIGNED_BYTES_MIN {
         let mut all = read_bytes(stream, total).await?;
-        return Ok(Some(Message { head: all.split_to(head_len), parts: lens.into_iter().map(|l| all.split_to(l)).collect() }));
+        return Ok(Some(Message { head: all.split_to(head_len), parts: split(channel, all, &lens).collect() }));
     }
-    let mut message = Message { head: read_bytes(stream, head_len).await?, parts: Vec::with_capacity(lens.len()) };
+    let mut message = Message { head: read_bytes(stream, head_len).await?, parts: Vec::new() };
     for lens in Vec::from_iter(poolable(&lens, |l| *l)) {
         let mut buffer = Buffer::dirty(lens.iter().sum());
         stream.read_exact(&mut buffer).await?;
-        let mut body = buffer.freeze();
-        message.parts.extend(lens.iter().map(|l| body.split_to(*l)));
+        message.parts.extend(split(channel, buffer.freeze(), lens));
     }
     Ok(Some(message))
+}
+
+/// Cuts bytes into the parts of a message.
+fn split(channel: Channel, mut bytes: Bytes, lens: &[usize]) -> impl Iterator<Item = Bytes> {
+    let runs = lens.chunk_by(move |a, b| channel == Channel::Mirror && [*a, *b] == [BLOCK_SIZE; 2]);
+    runs.map(move |run| bytes.split_to(run.iter().sum()))
 }
 
 async fn read_bytes(stream: &mut (impl AsyncRead + Unpin), length: usize) -> io::Result<Bytes> {
@@ -170,6 +186,20 @@ async fn read_bytes(stream: &mut (impl AsyncRead + Unpin), length: usize) -> io:
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// An older node refuses parts that are not single blocks.
+    #[tokio::test]
+    async fn runs_travel_as_single_blocks() {
+        for blocks in [3, 300] {
+            let run = Bytes::from_iter((0..blocks * BLOCK_SIZE).map(|n| (n % 251) as u8));
+            let singles =
+                Message { head: "head".into(), parts: run.chunks(BLOCK_SIZE).map(|block| run.slice_ref(block)).collect() };
+            let stream = encode(Channel::Mirror, Message { parts: vec![run.clone()], ..singles.clone() }).unwrap().concat();
+            assert!(read(Channel::Call, &mut &stream[..]).await.unwrap() == Some(singles));
+            let parts = read(Channel::Mirror, &mut &stream[..]).await.unwrap().unwrap().parts;
+            assert!(parts.len() == blocks.div_ceil(256) && parts.concat() == run);
+        }
+    }
 
     #[test]
     fn peers_of_other_versions_are_refused() {

@@ -84,7 +84,7 @@ impl Link {
     }
 
     /// Takes the chunks of the next messages from the queue, with their receipts.
-    fn take(&self) -> io::Result<(Vec<bytes::Bytes>, Vec<Receipt>)> {
+    fn take(&self, channel: Channel) -> io::Result<(Vec<bytes::Bytes>, Vec<Receipt>)> {
         let (mut chunks, mut receipts) = (Vec::new(), Vec::new());
         let mut bytes = 0;
         let mut q = self.queue.lock();
@@ -92,7 +92,7 @@ impl Link {
             let Some((m, receipt)) = q.messages.pop_front() else { break };
             bytes += m.len();
             q.bytes -= m.len();
-            chunks.extend(encode(m)?);
+            chunks.extend(encode(channel, m)?);
             receipts.push(receipt);
         }
         Ok((chunks, receipts))
@@ -278,7 +278,7 @@ async fn session(
             stream.reset();
             return io::Error::other("the peer is not keeping up");
         }
-        let (mut chunks, _receipts) = match link.take() {
+        let (mut chunks, _receipts) = match link.take(channel) {
             Ok(c) => c,
             Err(e) => return e,
         };

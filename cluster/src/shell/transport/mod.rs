@@ -607,7 +607,7 @@ async fn inbound(
     let mut receivers = strong.receivers.subscribe();
     drop(strong);
     let why = loop {
-        match frame::read(&mut stream).await {
+        match frame::read(hello.channel, &mut stream).await {
             Ok(Some(message)) => {
                 let Some(receiver) = started(&mut receivers, hello.channel).await else { return };
                 if !shared.upgrade().is_some_and(|s| s.sessions.is_newest(hello)) {

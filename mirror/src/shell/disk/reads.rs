@@ -105,7 +105,7 @@ impl Disk {
             }
             let mut missing = BTreeSet::new();
             let mut home: Vec<(usize, Addr, TagEntry)> = Vec::new();
-            let start = {
+            let (start, changes) = {
                 let mut core = self.core.lock();
                 for (i, addr) in addrs.iter().enumerate() {
                     if got[i].is_some() {
@@ -121,7 +121,7 @@ impl Disk {
                         Lookup::Entry(entry, None) => got[i] = Some(Got::Block(entry, None)),
                     }
                 }
-                core.geometry.data_start
+                (core.geometry.data_start, core.changes())
             };
             if !missing.is_empty() {
                 let is_stream =
@@ -139,7 +139,7 @@ impl Disk {
             let mut core = self.core.lock();
             for ((i, addr, entry), data) in home.into_iter().zip(contents) {
                 // If the block was overwritten in the meantime, the data may mix both versions. The loop then reads it again.
-                if core.lookup(addr) == Lookup::Entry(entry, None) {
+                if core.changes() == changes || core.lookup(addr) == Lookup::Entry(entry, None) {
                     got[i] = Some(data.map_or(Got::Damaged(Damage::of(&entry)), |d| Got::Block(entry, Some(d))));
                 }
             }
