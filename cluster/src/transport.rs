@@ -36,11 +36,13 @@ pub enum Channel {
     Notice = 7,
     /// Calls to the owners of seats, and their answers. It needs `Level::CALLS`.
     Call = 8,
+    /// Small answers of disk servers that would wait behind large writes on `Mirror`. It needs `Level::SHARING`.
+    Reply = 9,
 }
 
 impl Channel {
     /// All channels.
-    pub const ALL: [Channel; 8] = [
+    pub const ALL: [Channel; 9] = [
         Channel::Membership,
         Channel::Raft,
         Channel::Mirror,
@@ -49,6 +51,7 @@ impl Channel {
         Channel::Admin,
         Channel::Notice,
         Channel::Call,
+        Channel::Reply,
     ];
 
     /// The version of the channel's messages, which grows with every change of their encoding. Messages of another version are

@@ -29,7 +29,8 @@ impl Level {
     pub const SNAPSHOTS: Level = Level(8);
     /// Snapshots have holds and dates of expiry, replicas have roles, and a restore points back at old blocks.
     pub const HOLDS: Level = Level(9);
-    /// Token messages say which blocks have changed, and large writes send their data before they have the token.
+    /// Token messages say which blocks have changed, large writes send their data before they have the token, and
+    /// small replies overtake them.
     pub const SHARING: Level = Level(10);
     /// The level of this program.
     pub const OWN: Level = Level::SHARING;

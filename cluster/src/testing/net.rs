@@ -38,8 +38,8 @@ pub struct NetOptions {
     pub queue_bytes: usize,
     /// The bytes per second that each channel can send to each peer. 0: any number.
     pub bytes_per_s: u64,
-    /// Decides which messages are delivered. It counts only those of `Mirror`, `Token` and `Lock`, but stops all others with
-    /// them.
+    /// Decides which messages are delivered. It counts only those of `Mirror`, `Reply`, `Token` and `Lock`, but stops all
+    /// others with them.
     pub gate: Gate,
 }
 
@@ -615,7 +615,7 @@ impl NetState {
                     node.early.push(flight);
                     return Vec::new();
                 }
-                let counts = matches!(flight.channel, Channel::Mirror | Channel::Token | Channel::Lock);
+                let counts = matches!(flight.channel, Channel::Mirror | Channel::Reply | Channel::Token | Channel::Lock);
                 let gate = &self.options.gate;
                 let passes = if counts { gate.pass() } else { !gate.is_closed() };
                 if passes { self.deliver(flight, event.time) } else { Vec::new() }

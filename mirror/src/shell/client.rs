@@ -175,6 +175,7 @@ impl Client {
     /// Handles a new view of the cluster.
     pub(crate) fn view_changed(&self, view: &View) {
         let facts = facts(view);
+        self.rpc.may_overtake.store(view.config.level >= Level::SHARING, Ordering::Relaxed);
         self.step(|core, out| {
             // The core forgets the groups of a former incarnation and of a deleted mirror, but the peers do not.
             if let Some(writer) = core.writer() {

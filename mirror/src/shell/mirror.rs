@@ -171,7 +171,9 @@ impl Mirror {
             replies: Arc::downgrade(&mirror.replies),
             places: Arc::new(Semaphore::new(QUESTIONS_WAITING_MAX)),
         };
-        mirror.cluster.transport().register(Channel::Mirror, Arc::new(receiver));
+        let receiver = Arc::new(receiver);
+        mirror.cluster.transport().register(Channel::Reply, receiver.clone());
+        mirror.cluster.transport().register(Channel::Mirror, receiver);
         // Adopt the view now. Otherwise a write that is submitted right after the start would find a client without a view.
         mirror.server.adopt();
         let view = mirror.cluster.view().borrow().clone();
@@ -585,7 +587,7 @@ impl Receiver for Ear {
                 let Some(replies) = self.replies.upgrade() else { return };
                 tasks.spawn_unboxed(async move {
                     let _place = place;
-                    replies.answer(&server, Question { from: from.node, id, epoch, disk, request }).await;
+                    replies.answer(&server, &rpc, Question { from: from.node, id, epoch, disk, request }).await;
                 });
             }
         }

@@ -1,13 +1,14 @@
 //! Flow control for replies to the questions of other nodes. A slow link makes the replies wait, and then the questions.
 //!
 //! Invariants:
-//! - Replies take at most their shares of the peer's window (`window`). Those of one size leave in the order in which they were
-//!   ready.
+//! - Replies take at most their shares of the peer's window (`window`). Those of one size enter their link in the order in which
+//!   they were ready.
 //! - A disk prepares only a few large replies for each peer. So a slow peer or a disk that hangs holds up no other.
 //!
 //! Excludes: the replies to writes, which are tiny, and as few as the writer's groups in flight.
 
 use crate::message::{Reply, Request, UNCERTAIN_BYTES, Wire};
+use crate::shell::rpc::Rpc;
 use crate::shell::server::Server;
 use crate::window::Size;
 use cluster::{BLOCK_SIZE, Channel, Cluster, DiskId, Epoch, NodeId, Transport, VecMap};
@@ -64,7 +65,7 @@ impl Replies {
     }
 
     /// Serves a question, and returns when the reply is in the link.
-    pub(crate) async fn answer(&self, server: &Server, Question { from, id, epoch, disk, request }: Question) {
+    pub(crate) async fn answer(&self, server: &Server, rpc: &Rpc, Question { from, id, epoch, disk, request }: Question) {
         let expected = reply_bytes(&request);
         let _prepared = match expected {
             ..=TINY_BYTES => None,
@@ -78,7 +79,8 @@ impl Replies {
         tokio::select! {
             biased;
             room = self.in_link.take((from, size), size.share(), bytes) => {
-                self.transport.send_counted(from, Channel::Mirror, message, Box::new(room));
+                let channel = if bytes <= TINY_BYTES { rpc.reply_channel(from) } else { Channel::Mirror };
+                self.transport.send_counted(from, channel, message, Box::new(room));
             }
             // The peer asks again in the new epoch. Old replies would delay its recovery.
             _ = views.wait_for(|view| view.epoch() > epoch) => {

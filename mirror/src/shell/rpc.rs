@@ -1,16 +1,22 @@
 //! Requests to the disk servers of other nodes, and their replies.
 //!
+//! A link sends its messages in order. So a small reply takes another channel while large writes wait in the link to its peer. A
+//! hand-over would otherwise wait for the data of the node that has the other copy.
+//!
 //! Invariant: every request gets exactly one result: the peer's reply, or `None` when the session ends.
 //!
 //! Excludes: retries of lost requests.
 
 use crate::client::Target;
 use crate::message::{Reply, Request, Wire, WriteHead};
+use crate::window::Size;
 use bytes::Bytes;
 use cluster::calls::{self, Calls};
 use cluster::transport::Receipt;
-use cluster::{Channel, DiskId, Epoch, NodeId, Transport};
+use cluster::{Channel, DiskId, Epoch, NodeId, Transport, VecMap};
+use parking_lot::Mutex;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// A reply with its blocks.
 type Answer = (Reply, Vec<Bytes>);
@@ -20,11 +26,21 @@ pub(crate) struct Rpc {
     transport: Arc<dyn Transport>,
     /// A reply counts only in the epoch of its request.
     pub calls: Calls<(NodeId, Epoch), Answer>,
+    /// Each large write in the link to a peer holds a clone of its entry.
+    large_writes: Mutex<VecMap<NodeId, Arc<()>>>,
+    /// Whether all nodes know `Channel::Reply`.
+    pub may_overtake: AtomicBool,
 }
 
 impl Rpc {
     pub(crate) fn new(transport: Arc<dyn Transport>) -> Self {
-        Rpc { transport, calls: Calls::default() }
+        Rpc { transport, calls: Calls::default(), large_writes: Mutex::default(), may_overtake: AtomicBool::new(false) }
+    }
+
+    /// The channel for a small reply to a peer.
+    pub(crate) fn reply_channel(&self, peer: NodeId) -> Channel {
+        let would_wait = self.large_writes.lock().get(&peer).is_some_and(|writes| Arc::strong_count(writes) > 1);
+        if would_wait && self.may_overtake.load(Ordering::Relaxed) { Channel::Reply } else { Channel::Mirror }
     }
 
     fn send(&self, node: NodeId, wire: &Wire, parts: Vec<Bytes>) {
@@ -41,7 +57,14 @@ impl Rpc {
     pub(crate) fn write(&self, to: Target, epoch: Epoch, head: WriteHead, parts: Vec<Bytes>, room: Receipt, on_reply: OnReply) {
         let id = self.calls.expect((to.node, epoch), on_reply);
         let message = Wire::Request { id, epoch, disk: to.disk, request: Request::Write(head) }.encode(parts);
-        self.transport.send_counted(to.node, Channel::Mirror, message, room);
+        let large =
+            (Size::of(message.len()) == Size::Large).then(|| self.large_writes.lock().entry(to.node).or_default().clone());
+        self.transport.send_counted(
+            to.node,
+            Channel::Mirror,
+            message,
+            if large.is_some() { Box::new((room, large)) } else { room },
+        );
     }
 
     /// Sends a request that gets no reply.
@@ -58,6 +81,6 @@ impl Rpc {
 
     /// Sends a reply that is too small to need room in the peer's window.
     pub(crate) fn answer(&self, node: NodeId, id: u64, epoch: Epoch, reply: Reply) {
-        self.send(node, &Wire::Reply { id, epoch, reply }, Vec::new());
+        self.transport.send(node, self.reply_channel(node), Wire::Reply { id, epoch, reply }.encode(Vec::new()));
     }
 }

@@ -107,7 +107,7 @@ async fn shared_file(world: &World) -> fs::Result<Ino> {
     Ok(file)
 }
 
-/// Each MiB takes 100 ms. So writers that sent their data under the token would need 1.8 s.
+/// Each MiB takes 100 ms. So writers that sent their data under the token would need 1.8 s. No hand-over waits for data either.
 #[test]
 fn three_nodes_write_one_file_at_once() {
     with_cluster(3, async |world| {
@@ -123,7 +123,7 @@ fn three_nodes_write_one_file_at_once() {
             });
         }
         tasks.join_all().await.into_iter().collect::<fs::Result<()>>()?;
-        assert!(began.elapsed() < Duration::from_millis(1400), "{:?}", began.elapsed());
+        assert!(began.elapsed() < Duration::from_millis(900), "{:?}", began.elapsed());
         assert_eq!(world.fs(0).expect("a node").check(&mut |_, _, _| {}).await?.issues, []);
         Ok(())
     });
