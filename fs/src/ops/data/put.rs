@@ -24,6 +24,8 @@ pub(super) struct Put {
     pub(super) is_overwrite: bool,
     /// The blocks that early data has replaced. The caller must free them after its write.
     pub(super) replaced: Vec<Extent>,
+    /// Whether the range had reserved blocks.
+    pub(super) was_reserved: bool,
 }
 
 /// Puts contents into `from..to` of a file: writes data blocks and changes the tree. Changes the inode in memory, except
@@ -55,7 +57,7 @@ pub(super) async fn put(
             Fill::Reserve => {}
         }
         inode.body = Body::Inline(Bytes::from(body));
-        return Ok(Put { after: Vec::new(), is_overwrite: false, replaced: Vec::new() });
+        return Ok(Put { after: Vec::new(), is_overwrite: false, replaced: Vec::new(), was_reserved: false });
     }
     let mut inline = leave_inline(inode);
     let object = inode.object();
@@ -72,6 +74,7 @@ pub(super) async fn put(
         zero_tail(tx, inode, size, if reserves { u64::MAX } else { first }).await?;
     }
     let mapped = extent::map(tx.source(), inode, first.saturating_sub(1), end).await?;
+    let was_reserved = mapped.iter().any(|run| run.unwritten && run.end() > first);
     let (mapped, replaced) = overlay(inode, mapped, early);
     let (all, fresh) = fill_holes(tx, inode, first..end, &mapped, !fill.is_zeros()).await?;
     let mut is_changed = fresh > 0 || !early.is_empty();
@@ -138,7 +141,7 @@ pub(super) async fn put(
     let is_overwrite = had_tree && !is_changed;
     if !is_changed && to <= size && all.iter().all(|place| place.run.start.mirror != inode.ino.block().mirror) {
         // The inode already points to these blocks. Ordering writes across two mirrors would cost each fsync a second round trip.
-        return Ok(Put { after: Vec::new(), is_overwrite, replaced });
+        return Ok(Put { after: Vec::new(), is_overwrite, replaced, was_reserved });
     }
     let mut after = vec![After::DataOf(object)];
     if is_changed {
@@ -146,7 +149,7 @@ pub(super) async fn put(
         let runs: Vec<Run> = all.iter().map(|place| Run { unwritten: stays_empty(place), ..place.run }).collect();
         after = extent::replace(tx, inode, first, end, &runs, &after).await?;
     }
-    Ok(Put { after, is_overwrite, replaced })
+    Ok(Put { after, is_overwrite, replaced, was_reserved })
 }
 
 /// Lays early runs over those of a file, and corrects its count of blocks. Also returns the blocks below them.

@@ -148,7 +148,12 @@ impl FileSystem {
         let mut tx = self.transaction();
         let before = (inode.size, inode.mode, inode.flags);
         let (found, early) = (inode.data_version, early.map_or(Ok(Vec::new()), |early| early.link(&mut tx, &inode))?);
-        let Put { mut after, is_overwrite, replaced } = put(&mut tx, &mut inode, offset, end, fill, &early).await?;
+        let Put { mut after, is_overwrite, replaced, was_reserved } = put(&mut tx, &mut inode, offset, end, fill, &early).await?;
+        // A snapshot would keep the reserved blocks that early data replaces, and the file would take its space twice.
+        let must_stay = was_reserved && self.disk().snapshots().all.last().is_some_and(|newest| newest.number > inode.age.born);
+        if must_stay && !early.is_empty() {
+            return Err(FsError::Again);
+        }
         inode.size = inode.size.max(end);
         terms.clear_set_ids(&mut inode);
         let powerless = drop_capability(&mut tx, &mut inode).await?;
@@ -161,7 +166,11 @@ impl FileSystem {
         powerless.free(&mut tx, &inode, written);
         Removed { extents: replaced, after }.free(&mut tx, &inode, written);
         tx.commit().await?;
-        self.note_write(&inode, found, len);
+        if must_stay {
+            self.forget_shared(ino);
+        } else {
+            self.note_write(&inode, found, len);
+        }
         Ok(Step::Done(offset))
     }
 }

@@ -208,3 +208,24 @@ async fn a_full_file_system_still_overwrites() {
         assert_eq!(fs.disk().usage().await.unwrap().free, spare);
     }
 }
+
+/// A link would leave the reserved blocks to the snapshot, and the file would take its space twice.
+#[tokio::test]
+async fn filling_a_reservation_needs_no_space() {
+    for has_snapshot in [false, true] {
+        let mut pair = Pair::new(BLOCKS).await;
+        pair.scene.fs.allocate(pair.ino, Allocate::Reserve, 0, 8 * EARLY_MIN, false).await.unwrap();
+        pair.write(0, 0, &large(1)).await;
+        if has_snapshot {
+            pair.scene.cut().await;
+        }
+        let (before, mut early) = (pair.scene.used().await, 0);
+        for n in 1..8 {
+            early += u32::from(pair.write(n % 2, n * EARLY_MIN, &large(2)).await);
+        }
+        assert!(pair.scene.used().await < before + 8, "the writes have taken {} blocks", pair.scene.used().await - before);
+        assert_eq!(early, if has_snapshot { 1 } else { 6 });
+        pair.check(&pair.bytes).await;
+        pair.scene.verify("filled").await;
+    }
+}
