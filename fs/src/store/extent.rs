@@ -78,7 +78,8 @@ impl Run {
         inside.filter(|part| self.clip(part.at, part.end()) == Some(*part)).map(|part| part.len).sum::<u32>() == self.len
     }
 
-    fn is_continued_by(&self, next: &Run) -> bool {
+    /// Whether another run follows this one, both in the file and on the disk.
+    pub(crate) fn is_continued_by(&self, next: &Run) -> bool {
         self.end() == next.at
             && self.start.mirror == next.start.mirror
             && self.start.index.checked_add(self.len) == Some(next.start.index)

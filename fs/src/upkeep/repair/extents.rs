@@ -10,13 +10,13 @@ use crate::planted::{self, Bug};
 use crate::store::extent::Run;
 use crate::store::format::FILE_SIZE_MAX;
 use crate::store::history::{History, Place, Record, marked_for};
-use crate::store::inode::{EMPTIED, FileKind, Ino, Inode, MENDED};
+use crate::store::inode::{EMPTIED, FileKind, Ino, Inode, MENDED, RETURNED};
 use crate::store::transaction::Source;
 use crate::store::{btree, extent};
 use crate::upkeep::check::{Progress, damage};
-use crate::upkeep::sweep::Sweep;
+use crate::upkeep::sweep::{Sweep, TAGS_MAX};
 use cluster::{BLOCK_SIZE, BlockNo};
-use sld::{Kind, Mode};
+use sld::{Kind, Mode, Tag};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of runs that one operation adds to a tree.
@@ -62,7 +62,44 @@ fn combine(records: &[Known], tagged: &[Run]) -> Vec<Run> {
     runs
 }
 
+/// Adds a run to others in the order of the file.
+fn append(runs: &mut Vec<Run>, run: Run) {
+    match runs.last_mut() {
+        Some(last) if last.is_continued_by(&run) => last.len += run.len,
+        _ => runs.push(run),
+    }
+}
+
 impl FileSystem {
+    /// Keeps the block with the latest write wherever runs overlap. A crash can leak early data, or the blocks that it has replaced.
+    /// Blocks of the same age all stay. The runs must be in the order of the file.
+    async fn newest(&self, runs: Vec<Run>) -> Result<Vec<Run>> {
+        let (mut later, mut rivals, mut newest, mut at) = (runs.into_iter().peekable(), Vec::<Run>::new(), Vec::new(), 0);
+        while let Some(first) = rivals.first().or(later.peek()) {
+            at = first.at.max(at);
+            rivals.extend(std::iter::from_fn(|| later.next_if(|run| run.at <= at)));
+            let end = rivals.iter().map(Run::end).chain(later.peek().map(|run| run.at)).fold(at + u64::from(TAGS_MAX), u64::min);
+            let parts = Vec::from_iter(rivals.iter().filter_map(|run| run.clip(at, end)));
+            if let [only] = parts[..] {
+                append(&mut newest, only);
+            } else {
+                let mut dated = Vec::new();
+                for part in parts {
+                    dated.push((part, self.disk().dated_tags(part.extent()).await?));
+                }
+                for (n, at) in (at..end).enumerate() {
+                    let counter = |tags: &[(Tag, u64)]| tags.get(n).map(|(_, counter)| *counter);
+                    let latest = dated.iter().filter_map(|(_, tags)| counter(tags)).max();
+                    let winners = dated.iter().filter(|(_, tags)| counter(tags) == latest);
+                    winners.filter_map(|(part, _)| part.clip(at, at + 1)).for_each(|block| append(&mut newest, block));
+                }
+            }
+            at = end;
+            rivals.retain(|run| run.end() > at);
+        }
+        Ok(newest)
+    }
+
     /// Reads what is left of a closed file's tree.
     async fn old_records(&self, inode: &Inode) -> Result<Vec<Known>> {
         let (mut records, mut next) = (Vec::new(), Some(0));
@@ -137,6 +174,8 @@ impl FileSystem {
         let Found { before, runs, is_partial, .. } = found.ok_or(FsError::Stale)?;
         let has_tree = before.flags & EMPTIED == 0;
         let runs = combine(&if has_tree { self.old_records(&before).await? } else { vec![(0, None)] }, &runs);
+        // A restore points back at older blocks, so their age proves nothing.
+        let runs = if before.flags & RETURNED == 0 { self.newest(runs).await? } else { runs };
         let (work, mut inode) = self.edit_again(&before).await?;
         if has_tree && (is_partial || runs.windows(2).any(|pair| pair[0].end() > pair[1].at)) {
             inode.flags &= !MENDED;

@@ -229,3 +229,25 @@ async fn filling_a_reservation_needs_no_space() {
         pair.scene.verify("filled").await;
     }
 }
+
+/// A crash leaves the early data beside the blocks that it was to replace, and both have the same tags.
+#[tokio::test]
+async fn leaked_early_data_prevents_no_repair() {
+    for (kind, is_newer) in [(Kind::Extents, true), (Kind::Extents, false), (Kind::Inode, true), (Kind::Inode, false)] {
+        let mut pair = Pair::new(BLOCKS).await;
+        for at in (0..300).step_by(2).chain((1..300).step_by(2)) {
+            pair.write(0, at * BS, &[1; BS as usize]).await;
+        }
+        let (fs, ino) = (pair.scene.fs.clone(), pair.ino);
+        let tag = fs.inode(ino).await.unwrap().tag(Kind::Data, 10);
+        let leaked = fs.disk().send_early(ino.block(), tag, large(2).into()).await.unwrap();
+        let blocks = leaked.extents().iter().flat_map(|blocks| blocks.blocks());
+        fs.memory().with_timeline(|timeline| timeline.counters.extend(blocks.map(|block| (block, 2 * u64::from(is_newer)))));
+        leaked.linked();
+        drop(leaked);
+        pair.scene.blocks_of(ino, kind).into_iter().for_each(|block| fs.memory().damage(block));
+        assert_eq!(fs.repair_all().await.unwrap().issues, []);
+        pair.bytes[10 * BS as usize..][..EARLY_MIN as usize].fill(1 + u8::from(is_newer));
+        assert!(contents(&fs, ino).await == pair.bytes);
+    }
+}
