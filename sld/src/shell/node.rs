@@ -225,6 +225,7 @@ impl Node {
                     | Event::Unknown { object, .. }
                     | Event::Known { object }
                     | Event::Granted { object, .. }
+                    | Event::Disclaimed { object }
                     | Event::Carried { object, .. }
                     | Event::Forgotten { object }
                     | Event::Asking { object } => *object,
@@ -254,6 +255,7 @@ impl Node {
                         let outdated = disk.granted(object, missed);
                         actions.extend((!outdated.is_empty()).then_some((disk, Action::Fetch(outdated))));
                     }
+                    (Event::Disclaimed { object }, Some(disk)) => disk.state.lock().cache.drop_asleep(object),
                     (Event::Carried { object, blocks }, Some(disk)) => disk.carried(object, &blocks),
                     (Event::Known { object }, Some(disk)) => disk.known(object),
                     (Event::Forgotten { object }, Some(disk)) => disk.forgotten(object),

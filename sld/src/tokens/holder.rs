@@ -91,6 +91,12 @@ pub enum Event {
         /// The blocks that must not wake. `None` stands for all.
         missed: Option<Missed>,
     },
+    /// The node has told a master that it does not hold an inode. The master takes that for the end of a grant, whose number a former
+    /// master may have used too. So the shell must drop the sleeping blocks.
+    Disclaimed {
+        /// The inode that the master has asked for.
+        object: ObjectId,
+    },
     /// Structures have come with their token. No operation has used that token yet.
     Carried {
         /// The inode whose token was granted.
@@ -731,7 +737,10 @@ impl Holder {
                 e.revoke = Some(e.revoke.map_or(keep, |k| k.min(keep)));
                 self.poll(object, out);
             }
-            _ => self.send_release(object, seq, None, Vec::new(), out),
+            _ => {
+                out.events.extend((self.level >= Level::SHARING).then_some(Event::Disclaimed { object }));
+                self.send_release(object, seq, None, Vec::new(), out);
+            }
         }
     }
 

@@ -4,6 +4,7 @@ use crate::world::{REGION, World, create, inode, number, one, page, write};
 use cluster::BlockNo;
 use cluster::config::Level;
 use mirror::{Kind, Tag};
+use sld::tokens::message::Membership;
 use sld::{Content, Disk, FlushTarget, Mode, Operation, PulsarDisk, Use, Write};
 use std::time::Duration;
 use tokio::time::sleep;
@@ -131,4 +132,38 @@ async fn a_reused_inode_wakes_nothing() {
     owner.commit(Operation { writes, ..Operation::new() }).unwrap();
     drop(token);
     assert_eq!(file.read(&world.disk(2)).await, (8, 7));
+}
+
+/// A master presumes that the lessee of a region holds an unknown inode. A new master can pick the number of that node's last grant.
+#[tokio::test(start_paused = true)]
+async fn numbers_of_former_masters_wake_nothing() {
+    for grants in 0..5 {
+        let mut world = World::new(6, 4 * REGION, 1).await;
+        let all = Membership::of(&world.group.config());
+        (3..=6).for_each(|node| world.down(node));
+        // For a minute, the others avoid the regions of absent masters.
+        sleep(Duration::from_secs(70)).await;
+        let (lessee, writer) = (world.disk(2), world.disk(1));
+        let file = File::new(&lessee).await;
+        let object = inode(file.0[0]);
+        let master = all.master(object).unwrap().0.0 as usize;
+        assert!(master > 2, "{object:?} must move to another master");
+        let let_go = async |disk: &PulsarDisk| {
+            disk.flush(&[FlushTarget::All]).await.unwrap();
+            disk.let_go(object);
+            sleep(Duration::from_millis(100)).await;
+        };
+        for _ in 0..=grants {
+            let_go(&lessee).await;
+            file.change(&lessee, 1, 0).await;
+        }
+        file.change(&writer, 2, 0).await;
+        let_go(&writer).await;
+        world.up(master);
+        world.recovered().await;
+        file.change(&writer, 1, 1).await;
+        let_go(&writer).await;
+        file.read(&writer).await;
+        assert_eq!(file.read(&lessee).await.0, 1, "after {grants} further grants");
+    }
 }

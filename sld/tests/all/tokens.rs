@@ -228,6 +228,7 @@ impl World {
                             self.woken += 1;
                         }
                     }
+                    Event::Disclaimed { object } => _ = node.asleep.remove(&object),
                     Event::Leased { .. } | Event::Denied { .. } => {}
                 }
             }

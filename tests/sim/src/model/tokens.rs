@@ -184,6 +184,7 @@ impl TokenModel {
                         node.cached = woken.map(|cached| Cached { asleep: None, ..cached });
                         state.has_woken |= woken.is_some();
                     }
+                    Event::Disclaimed { .. } => node.cached = node.cached.filter(|cached| cached.asleep.is_none()),
                     Event::Turn { until, .. } if !self.endless_turns => node.timers.push_back(until),
                     Event::Unknown { object, seq, keep } => {
                         node.tokens.with(NOW, &mut step, |h, out| h.answer(object, seq, keep, out));
