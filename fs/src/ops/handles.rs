@@ -3,7 +3,7 @@
 use super::FileSystem;
 use crate::error::{FsError, Result, present};
 use crate::store::extent::RESIDUE;
-use crate::store::inode::{APPEND_ONLY, Attributes, IMMUTABLE, Ino, Parent};
+use crate::store::inode::{APPEND_ONLY, Attributes, IMMUTABLE, Ino, PARTLY_FREED, Parent};
 use crate::store::parents;
 use crate::store::transaction::Source;
 use cluster::{BlockNo, BoxFuture};
@@ -207,6 +207,10 @@ impl FileSystem {
 
     async fn try_open(&self, ino: Ino, flags: OpenFlags) -> Result<Attributes> {
         let (_tokens, inode) = self.load_to_read(ino).await?;
+        // The opener would read zeros. The restore of an older version leaves the flag on a file with a name.
+        if inode.flags & PARTLY_FREED != 0 && inode.is_orphan() {
+            return Err(FsError::Stale);
+        }
         if flags.write {
             inode.refuse_if(if flags.append { IMMUTABLE } else { IMMUTABLE | APPEND_ONLY })?;
         }

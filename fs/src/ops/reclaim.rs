@@ -14,13 +14,13 @@ use super::data::Allowed;
 use super::{FileSystem, Locks};
 use crate::error::{FsError, Result, present};
 use crate::store::format::{ATTRIBUTE_BLOCKS_MAX, ATTRIBUTES_NEXT_AT, check_header, get_u64, magic};
-use crate::store::inode::{Body, FileKind, Ino, Inode};
+use crate::store::inode::{Body, FileKind, Ino, Inode, PARTLY_FREED};
 use crate::store::transaction::{Duty, Source, Transaction};
 use crate::store::{btree, extent};
 use cluster::shell::pace::{Pace, Share};
 use cluster::{BlockNo, BoxFuture};
 use parking_lot::Mutex;
-use sld::{DiskError, FlushTarget, Mode};
+use sld::{After, DiskError, FlushTarget, Mode};
 use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -390,7 +390,10 @@ impl FileSystem {
             }
             let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
             if inode.kind() == FileKind::File && matches!(inode.body, Body::Tree(_)) {
-                let (removed, _) = extent::remove(&mut work.tx, inode, 0, u64::MAX, super::data::FREE_MAX, &[]).await?;
+                inode.flags |= PARTLY_FREED;
+                // A crash must not keep a shorter leaf without the flag, or without the removal of the name.
+                let after = Vec::from_iter((inode.root()?.level() > 0).then(|| After::Write(inode.write(&mut work.tx, &[]))));
+                let (removed, _) = extent::remove(&mut work.tx, inode, 0, u64::MAX, super::data::FREE_MAX, &after).await?;
                 if removed.extents.is_empty() {
                     // The tree leads to no data, so the inode's count of blocks is wrong, as a crash can leave it. Without
                     // this correction the inode would never count as small.

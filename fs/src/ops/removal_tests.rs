@@ -4,6 +4,7 @@ use super::data::{Allocate, At, Payload, Seek, Terms};
 use super::tests::{ROOT, clock};
 use super::xattr::SetMode;
 use super::*;
+use crate::testing::crash::Graph;
 use crate::testing::fixture::{CutOff, Fixture, fixture};
 use crate::{NewNode, OpenFlags, RenameFlags, SetAttributes, SetTime};
 use cluster::BLOCK_SIZE;
@@ -332,4 +333,31 @@ async fn df_respects_the_pauses_of_freeing() {
     drop(pause);
     f.fs.free_for_a_moment().await;
     assert!(f.disk_free().await > before + 10_000);
+}
+
+/// An opener may have found the name just before its removal, or may have a file handle. A crash may also undo the removal.
+#[tokio::test]
+async fn partly_freed_files_never_open() {
+    // The second file has a tree with leaves.
+    for (runs, blocks) in [(1, 1200), (600, 1)] {
+        let f = fixture(&[8000]).await;
+        let (file, data) = (f.file(b"large").await, vec![7; blocks * BLOCK_SIZE]);
+        for run in 0..runs {
+            f.fs.write(file, At::Offset(2 * run * BLOCK_SIZE as u64), Payload::new(0, &data), false).await.unwrap();
+        }
+        let (base, size) = (f.disk.image(), f.fs.attributes(file).await.unwrap().size);
+        f.disk.record();
+        f.unlink(b"large").await;
+        let graph = Graph::new(&f.disk.recorded());
+        let is_structure = |version: &usize| base[&graph.versions[*version].block].0.kind != Kind::Data;
+        for version in (0..graph.versions.len()).filter(is_structure) {
+            let after = f.reopen(&[8000], graph.image(&base, &graph.closure([version]))).await;
+            match after.fs.open(file, OpenFlags::default()).await {
+                Ok(_) => assert_eq!(after.fs.read(file, size - 1, 1).await.unwrap().contiguous()[..], [7], "{runs} runs"),
+                Err(error) => {
+                    assert_eq!((error, after.fs.lookup(f.fs.root(), b"large").await), (FsError::Stale, Err(FsError::NotFound)));
+                }
+            }
+        }
+    }
 }

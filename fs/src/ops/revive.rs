@@ -12,7 +12,7 @@ use super::{FileSystem, Locks, Work, load_even_removed, xattr};
 use crate::error::{FsError, Result};
 use crate::planted::{self, Bug};
 use crate::store::directory::Entry;
-use crate::store::inode::{APPEND_ONLY, IMMUTABLE, Ino, Inode, Parent};
+use crate::store::inode::{APPEND_ONLY, IMMUTABLE, Ino, Inode, PARTLY_FREED, Parent};
 use crate::store::parents;
 use crate::store::transaction::Source;
 use nix::libc;
@@ -150,6 +150,7 @@ impl FileSystem {
         }
         if !is_directory {
             inode.project = project;
+            inode.flags &= !PARTLY_FREED;
         }
         change.after.extend((!planted::is(Bug::RevivalBeforeEntry)).then_some(After::Write(tentative)));
         change.after.extend(self.name_blocks(ino).into_iter().map(After::Block));

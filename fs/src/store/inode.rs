@@ -115,6 +115,8 @@ pub const APPEND_ONLY: u32 = 128;
 pub const LEDGER: u32 = 256;
 /// Flag in [`Inode::flags`]: a restore has put old contents back into blocks of the file, and older snapshots may read them there.
 pub const RETURNED: u32 = 512;
+/// Flag in [`Inode::flags`]: the file has no name, and may have lost some of its blocks. Nothing may open it any more.
+pub const PARTLY_FREED: u32 = 1024;
 
 /// An inode's place among the snapshots. Each commit sets it, whatever the operation has in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
