@@ -227,7 +227,7 @@ impl FileSystem {
             if at == self.root() {
                 return Ok(complete);
             }
-            let up = if work.want(at.object(), Mode::Shared) {
+            let up = if work.want_ancestor(at) {
                 work.load(at).await?;
                 let up = work.above(at).await?;
                 complete &= up.is_some();

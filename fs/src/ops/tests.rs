@@ -1,5 +1,6 @@
 use super::*;
 use crate::store::inode::FileKind;
+use crate::testing::fixture::{CutOff, fixture};
 use sld::testing::MemoryDisk;
 use std::sync::Arc;
 
@@ -641,4 +642,23 @@ async fn removed_open_directories_stay_empty() {
     assert_eq!(fs.make(&ROOT, dir, b"x", NewNode::File, 0o644).await, Err(FsError::NotFound));
     fs.close(dir).await.unwrap();
     assert_eq!(fs.attributes(dir).await, Err(FsError::Stale));
+}
+
+/// Another node moves a file from the top directory into one below it, and takes these two in their order.
+#[tokio::test]
+async fn moves_take_their_ancestors_in_order() {
+    let f = fixture(&[1000]).await;
+    let fs = FileSystem::mount(Arc::new(CutOff::new(f.disk.clone())), clock()).await.unwrap();
+    let mkdir = async |dir, name: &[u8]| fs.make(&ROOT, dir, name, crate::NewNode::Directory, 0o755).await.unwrap().ino;
+    let top = mkdir(fs.root(), b"top").await;
+    let (from, to) = (mkdir(top, b"from").await, mkdir(top, b"to").await);
+    mkdir(from, b"job").await;
+    assert!(top < from);
+    let held = fs.tokens(&[(top.object(), Mode::Exclusive)]).await.unwrap();
+    let other = async {
+        assert!(fs.disk().try_acquire(&[(from.object(), Mode::Exclusive)]).is_some(), "both moves wait for each other");
+        drop(held);
+    };
+    let (moved, ()) = tokio::join!(biased; fs.rename(&ROOT, from, b"job", to, b"job", crate::RenameFlags::Replace), other);
+    assert_eq!((moved, names(&fs, to).await), (Ok(()), vec!["job".to_owned()]));
 }

@@ -47,9 +47,10 @@ impl Locks {
 
     /// Ends an attempt that has lacked tokens. The next one must follow at once.
     pub(crate) fn retry(&mut self, work: Work<'_>) {
+        self.kept = work.held.base.filter(|_| work.ancestors.is_empty());
+        self.base.extend(work.ancestors);
         self.extra = VecMap::new();
         add_wants(&mut self.extra, work.wanted.into_iter().filter(|want| !self.base.iter().any(|base| covers(*base, *want))));
-        self.kept = work.held.base;
     }
 
     /// Takes the tokens for the next attempt.
@@ -156,6 +157,8 @@ pub(crate) struct Work<'a> {
     pub(crate) inodes: VecMap<Ino, Inode>,
     /// The tokens of all calls of `want`, for the next attempt.
     wanted: SmallVec<[Want; 2]>,
+    /// The tokens that `want_ancestor` has lacked.
+    ancestors: Vec<Want>,
     /// Whether the transaction changes an entry of a directory.
     changes_names: bool,
 }
@@ -188,7 +191,15 @@ impl FileSystem {
             tokio::task::yield_now().await;
         }
         let held = locks.take(self).await?;
-        Ok(Work { fs: self, held, tx: self.transaction(), inodes: VecMap::new(), wanted: SmallVec::new(), changes_names: false })
+        Ok(Work {
+            fs: self,
+            held,
+            tx: self.transaction(),
+            inodes: VecMap::new(),
+            wanted: SmallVec::new(),
+            ancestors: Vec::new(),
+            changes_names: false,
+        })
     }
 }
 
@@ -196,6 +207,18 @@ impl<'a> Work<'a> {
     /// Takes another token if that needs no waiting, and so cannot deadlock. Otherwise returns false.
     pub(crate) fn want(&mut self, object: ObjectId, mode: Mode) -> bool {
         self.wanted.push((object, mode));
+        self.try_take(object, mode)
+    }
+
+    /// Like `want`, for a directory above the base. A missing one joins the base, and so is taken in order. Its holder often waits
+    /// for a directory below it.
+    pub(crate) fn want_ancestor(&mut self, dir: Ino) -> bool {
+        let is_taken = self.try_take(dir.object(), Mode::Shared);
+        self.ancestors.extend((!is_taken).then_some((dir.object(), Mode::Shared)));
+        is_taken
+    }
+
+    fn try_take(&mut self, object: ObjectId, mode: Mode) -> bool {
         if self.held.covers((object, mode)) {
             return true;
         }

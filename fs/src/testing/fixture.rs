@@ -105,6 +105,11 @@ impl Disk for CutOff {
         })
     }
 
+    /// Waits without a limit, so that a test sees the tokens that the caller keeps meanwhile.
+    fn acquire_more<'a>(&'a self, wants: &'a [Want], _failures: u32) -> BoxFuture<'a, Option<TokenSet>> {
+        Box::pin(async move { self.disk.acquire(wants).await.ok() })
+    }
+
     fn ask_ahead(&self, _: &[Want]) {}
 
     fn try_acquire(&self, wants: &[Want]) -> Option<TokenSet> {
