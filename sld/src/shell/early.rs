@@ -11,6 +11,7 @@
 //! Excludes: which writes go early, and the link itself (`fs`).
 
 use super::disk::{DiskShared, PulsarDisk, State};
+use super::lease::PATIENCE;
 use super::placing::REST;
 use crate::absence::Planted;
 use crate::api::{Disk, DiskError, EarlyBar, EarlyData, Extent, Mode, ObjectId, RUN_MAX, TokenSet, Use};
@@ -29,6 +30,8 @@ use std::time::Duration;
 const TASK: u32 = 4;
 /// A writer waits this long for the token. A repair keeps it for minutes.
 const TOKEN_WAIT: Duration = Duration::from_millis(250);
+/// It waits this long in all, so that a stream can still get its region. An overwrite needs no block, and must not wait for the pool.
+const BLOCKS_WAIT: Duration = PATIENCE.saturating_mul(2);
 /// Early data needs this many free blocks: 8 MiB. An overwrite has two sets of blocks for a moment, and must not cause an `ENOSPC`.
 const ROOM_MIN: u64 = 8 * RUN_MAX as u64;
 
@@ -136,7 +139,8 @@ impl PulsarDisk {
         if shared.config().level < Level::SHARING || shared.node.cluster.now() < shared.state.lock().early_from {
             return None;
         }
-        let Some(sent) = self.allocate(near, (data.len() / BLOCK_SIZE) as u32).await else {
+        let Ok(Some(sent)) = tokio::time::timeout(BLOCKS_WAIT, self.allocate(near, (data.len() / BLOCK_SIZE) as u32)).await
+        else {
             shared.state.lock().early_from = shared.node.cluster.now() + REST;
             return None;
         };

@@ -97,6 +97,18 @@ async fn writers_wait_while_space_is_cleared() {
     assert_awaits_pool(&world).await;
 }
 
+/// An overwrite needs no block, and the collector must not wait behind it either.
+#[tokio::test(start_paused = true)]
+async fn early_data_does_not_await_space() {
+    let world = pooled().await;
+    release_all(&world).await;
+    let disk = world.disk(1);
+    let near = disk.alloc(Use::Data, None, REGION).await.unwrap().start;
+    let sent = disk.send_early(near, sld::Tag::default(), vec![1; 256 << 10].into());
+    assert!(timeout(Duration::from_secs(3), sent).await.expect("it waits for the pool").is_none());
+    timeout(Duration::from_secs(1), world.disk(2).bar_early()).await.unwrap().unwrap();
+}
+
 #[tokio::test(start_paused = true)]
 async fn queued_writers_also_await_the_pool() {
     let world = pooled().await;
