@@ -91,6 +91,8 @@ pub(crate) struct Setup {
     pub site: Site,
     /// The keeper's own unit.
     pub unit: Option<String>,
+    /// The daemon gives up soon after this time since the boot, and starts another keeper.
+    pub(crate) start_by: cluster::Instant,
 }
 
 /// Lists the writable mounts, as in [`Means::mounts`]. The flag is [`Means::awaits_mounts`].
@@ -129,7 +131,8 @@ impl Linux {
         self.site.keepers.create()?;
         let unit =
             self.site.is_unit.then(|| format!("{KEEPER}-{seat}-{}.service", wire::boot_time().0 / 1_000_000).replace('@', ":"));
-        let setup = serde_json::to_string(&Setup { seat: seat.clone(), site: self.site.clone(), unit: unit.clone() })?;
+        let start_by = wire::boot_time() + START_TIME_MAX * 3 / 4;
+        let setup = serde_json::to_string(&Setup { seat: seat.clone(), site: self.site.clone(), unit: unit.clone(), start_by })?;
         let mut command = match &unit {
             Some(unit) => unit::keeper_command(unit, seat, &(self.mounts)().0, &setup),
             None => {

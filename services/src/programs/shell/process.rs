@@ -80,6 +80,10 @@ impl Shared {
 
 pub(crate) fn main(setup: &OsStr) -> io::Result<()> {
     let setup: Setup = serde_json::from_slice(setup.as_encoded_bytes())?;
+    // A busy systemd can start this keeper beside its successor, whose socket and traces it would replace.
+    if wire::boot_time() > setup.start_by {
+        return Err(io::Error::other("the keeper has started too late, so the daemon starts another one"));
+    }
     if setup.unit.is_none() {
         // The daemon then has no child to wait for, and signals to its process group miss the keeper.
         nix::unistd::daemon(false, true)?;
@@ -199,5 +203,16 @@ impl Process {
         };
         self.tasks.get(&name).into_iter().for_each(|tasks| _ = tasks.send(task.clone()));
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_late_keeper_ends_at_once() {
+        let site = r#"{"node":"n1","address":"127.0.0.1","keepers":"/proc/none","logs":"/proc/none","is_unit":true}"#;
+        let setup = format!(r#"{{"seat":"db","site":{site},"unit":"keeper.service","start_by":0}}"#);
+        let error = super::main(setup.as_ref()).unwrap_err();
+        assert!(error.to_string().contains("too late"), "{error}");
     }
 }
