@@ -43,7 +43,9 @@ pub(crate) fn is_shutting_down() -> bool {
 
 /// Runs `systemctl`, and returns its output.
 pub fn systemctl(args: &[&str]) -> io::Result<String> {
-    let output = Command::new("systemctl").args(args).stdin(Stdio::null()).output().map_err(failed("cannot run systemctl"))?;
+    // systemd would log each report that systemctl sends in the daemon's name.
+    let output = Command::new("systemctl").args(args).env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).output();
+    let output = output.map_err(failed("cannot run systemctl"))?;
     Ok(String::from_utf8_lossy(&printed_by("systemctl", output)?).into_owned())
 }
 
