@@ -148,6 +148,24 @@ fn appends_do_not_stall_a_follower() {
     });
 }
 
+/// The move of a directory needs the directories above it. Other nodes hold these while they wait for those below.
+#[test]
+fn moves_at_two_depths_never_stall() {
+    with_kernels(async |_, kernels| {
+        for path in ["top/a", "top/b", "top/a/job"] {
+            kernels[0].make(path, NewNode::Directory).await?;
+        }
+        kernels[0].put("top/first", 0).await.and(kernels[0].put("top/second", 0).await)?;
+        let places = [["top/a/job", "top/b/job"], ["top/first", "top/a/first"], ["top/second", "top/b/second"]];
+        let moves = Times::default();
+        let step =
+            async |node: usize, n: usize| moves.of(kernels[node].rename(places[node][n % 2], places[node][1 - n % 2])).await;
+        on_all(async |node| repeat(async |n| step(node, n).await).await).await?;
+        moves.assert_no_stall("a move");
+        Ok(())
+    });
+}
+
 /// As in mdtest, all nodes create files. Each then looks at one neighbour's files, and removes the other's.
 #[test]
 fn writers_share_a_directory_evenly() {
