@@ -101,13 +101,14 @@ fn a_crash_bars_the_sessions_it_undoes() {
     crash_at_once(&cluster, 1);
     cluster.start(&[1]);
     assert!(careless.is_refused("mkdir x"), "the bar outlives the daemon");
-    let barred = pulsar(&cluster, 2, &["losses"]);
-    assert!(barred.contains(&format!("process {} (sh)", careless.0.id())), "{barred}");
-    assert_eq!(barred.matches("barred").count(), 1, "{barred}");
+    // The last search for barred programs may have met that `mkdir`.
     cluster.wait_status(3, "it names the barred program", SOON, |status| {
         status["barred"][0]["pid"] == careless.0.id()
             && status["writes_accepted"]["text"].as_str().is_some_and(|text| text.starts_with("not from 1 barred program(s): sh"))
     });
+    let barred = pulsar(&cluster, 2, &["losses"]);
+    assert!(barred.contains(&format!("process {} (sh)", careless.0.id())), "{barred}");
+    assert_eq!(barred.matches("barred").count(), 1, "{barred}");
     pulsar(&cluster, 1, &["losses", "ack"]);
     assert_eq!(cluster.status(3).expect("a status")["barred"], serde_json::json!([]));
     assert_eq!(careless.run("mkdir x"), Ok(()));
