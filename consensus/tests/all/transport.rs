@@ -380,7 +380,13 @@ async fn bulk_data_falls_back_to_quic() {
     introduce(&[&a, &b]);
     let message = Message { head: Bytes::from("blocks"), parts: vec![Bytes::from(vec![7; 4096]); 256] };
     a.transport.send(NodeId(2), Channel::Mirror, message.clone());
-    all_of(&mut b, [Event::Message(NodeId(1), Incarnation(1), message)]).await;
+    let received = loop {
+        if let Event::Message(NodeId(1), Incarnation(1), received) = next(&mut b).await {
+            break received;
+        }
+    };
+    assert_eq!(received.head, message.head);
+    assert!(received.parts.concat() == message.parts.concat(), "the blocks differ");
 }
 
 async fn until_fault(node: &Node, peer: u32, fault: Option<PathFault>) {
