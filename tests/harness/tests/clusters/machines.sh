@@ -60,7 +60,7 @@ make_cluster() {
         make_machine $node
         power_on $node
         on $node /pulsar install >/dev/null
-        local how=(init)
+        local how=(init --timings "${TIMINGS:-normal}")
         [ $node = 1 ] || how=(join "$(on 1 pulsar token)")
         on $node pulsar "${how[@]}" --name n$node --listen 10.88.0.$node --disk /var/tmp/disk:1G --sparse --allow root --start >/dev/null
     done
