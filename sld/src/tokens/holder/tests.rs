@@ -1,3 +1,5 @@
+//! Tests of the holder's turns and releases.
+
 use super::*;
 use cluster::{Epoch, Incarnation};
 
