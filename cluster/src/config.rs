@@ -9,10 +9,10 @@
 //! - Identifiers are never reused.
 //! - The effect of a command never changes, because a newer program replays the log of an older one.
 //!
-//! An `InSync` copy on a node that is down blocks writes to its mirror, because nothing may be acknowledged without it. Writes
-//! continue when the node is back. They also continue when the node is declared down again: `NodesDown` drops the copies of a
-//! node that is already down, if another in-sync copy is up. This happens when all nodes of a mirror went down together and
-//! only some came back.
+//! An `InSync` copy on a node that is down blocks its mirror. Nothing may be acknowledged without it, and it may have a write
+//! that a read elsewhere would miss. The mirror continues when the node is back. It also continues when the node is declared down
+//! again: `NodesDown` drops the copies of a node that is already down, if another in-sync copy is up. This happens when all nodes
+//! of a mirror went down together and only some came back.
 //!
 //! Excludes: where copies go (`planner`), how nodes agree on commands, and that a node is down (`consensus`).
 

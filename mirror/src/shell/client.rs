@@ -19,7 +19,7 @@ use crate::shell::server::Server;
 use crate::shell::tasks::{Tasks, parallel};
 use crate::window::Window;
 use bytes::Bytes;
-use cluster::config::{Level, MemberState};
+use cluster::config::{Level, Member, MemberState};
 use cluster::{
     BLOCK_SIZE, BlockNo, BoxFuture, Cluster, DiskId, Epoch, Incarnation, Layer, MirrorId, NodeId, VecMap, View, watch,
 };
@@ -354,8 +354,14 @@ impl Client {
         reply
     }
 
-    /// In-sync copies of a mirror that can be reached, the best one first.
+    /// The copies that may answer for a mirror's blocks, the best one first. There are none while an in-sync copy is away: it may
+    /// return with a write that the others lack, and recovery would keep that.
     pub(crate) fn sources(&self, view: &View, mirror: MirrorId, salt: u32) -> Vec<Source> {
+        if is_blocked(view, mirror) { Vec::new() } else { self.reachable(view, mirror, salt) }
+    }
+
+    /// In-sync copies of a mirror that can be reached, the best one first. They suffice for an estimate of the space.
+    pub(crate) fn reachable(&self, view: &View, mirror: MirrorId, salt: u32) -> Vec<Source> {
         let mut sources = sources(view, mirror);
         sources.retain(|s| s.state == MemberState::InSync);
         if !sources.is_empty() {
@@ -373,10 +379,11 @@ impl Client {
         }
     }
 
-    /// Sends a request to the copies of a mirror until `accept` takes a reply.
+    /// Sends a request to the `copies` of a mirror until `accept` takes a reply.
     pub(super) async fn ask_any<T>(
         &self,
         mirror: MirrorId,
+        copies: fn(&Client, &View, MirrorId, u32) -> Vec<Source>,
         make: impl Fn() -> Request + Send + Sync,
         accept: impl Fn(Reply) -> Option<T> + Send + Sync,
     ) -> Result<T, MirrorError> {
@@ -385,7 +392,7 @@ impl Client {
             if !view.config.mirrors.contains_key(&mirror) {
                 return Err(MirrorError::NoSuchBlock { block: BlockNo::new(mirror, 0) });
             }
-            for source in self.sources(&view, mirror, 0) {
+            for source in copies(self, &view, mirror, 0) {
                 let reply = self.ask(view.epoch(), source.node, source.disk, make()).await;
                 if let Some(answer) = reply.and_then(|(r, _)| accept(r))
                     && self.cluster.lease_valid()
@@ -473,15 +480,18 @@ pub(crate) fn sources(view: &View, mirror: MirrorId) -> Vec<Source> {
     served.filter_map(|m| Some(Source { disk: m.disk, node: config.node_of(m.disk)?, state: m.state })).collect()
 }
 
+/// Whether a mirror waits for an in-sync copy that cannot be reached.
+fn is_blocked(view: &View, mirror: MirrorId) -> bool {
+    let is_away = |copy: &Member| copy.state == MemberState::InSync && !view.config.serves(copy.disk);
+    view.config.mirrors.get(&mirror).is_some_and(|info| info.members.iter().any(is_away))
+}
+
 pub(crate) fn facts(view: &View) -> Facts {
     let config = &view.config;
     let writer = config.nodes.get(&view.me).filter(|_| view.member).map(|n| Writer { node: view.me, incarnation: n.incarnation });
-    let mirrors = config.mirrors.iter().map(|(id, info)| {
+    let mirrors = config.mirrors.keys().map(|id| {
         let reachable = sources(view, *id);
-        let in_sync = info.members.iter().filter(|m| m.state == MemberState::InSync).count();
-        let usable = reachable.iter().filter(|s| s.state == MemberState::InSync).count();
-        // All in-sync copies must take part. If one cannot be reached, the mirror waits.
-        let targets = if in_sync == 0 || usable < in_sync {
+        let targets = if is_blocked(view, *id) || reachable.iter().all(|s| s.state != MemberState::InSync) {
             Vec::new()
         } else {
             let takes = |s: &&Source| !matches!(s.state, MemberState::Stale { .. });
@@ -635,7 +645,7 @@ impl Mirrors for Client {
                 Reply::Space(space) => Some(space),
                 _ => None,
             };
-            client.ask_any(mirror, || Request::Space { mirror }, accept).await
+            client.ask_any(mirror, Client::reachable, || Request::Space { mirror }, accept).await
         })
     }
 
@@ -644,7 +654,7 @@ impl Mirrors for Client {
             let view = self.ready().await.ok().filter(|view| view.config.level >= Level::SHORTCUTS)?;
             let mut by_node: VecMap<NodeId, Vec<(MirrorId, DiskId)>> = VecMap::new();
             for mirror in mirrors {
-                let source = *self.sources(&view, mirror, 0).first()?;
+                let source = *self.reachable(&view, mirror, 0).first()?;
                 by_node.entry(source.node).or_default().push((mirror, source.disk));
             }
             let ask = |(node, copies): (&NodeId, &Vec<_>)| -> BoxFuture<'_, _> {

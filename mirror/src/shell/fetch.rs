@@ -205,7 +205,7 @@ impl Client {
         }
         let request = || Request::Tags { mirror, first: first.index, count };
         let found: Vec<FoundTag> = self
-            .ask_any(mirror, request, |reply| match reply {
+            .ask_any(mirror, Client::sources, request, |reply| match reply {
                 Reply::Tags(tags) if tags.len() == count as usize => Some(tags),
                 _ => None,
             })

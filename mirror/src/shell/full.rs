@@ -20,7 +20,7 @@ pub(crate) async fn follow_room(client: &Client, id: DiskId, disk: &Disk) {
 async fn is_spare(client: &Client, id: DiskId) -> bool {
     let view = client.server.view();
     let shared = view.config.mirrors.iter().filter(|(_, mirror)| mirror.members.iter().any(|copy| copy.disk == id));
-    let others = shared.flat_map(|(mirror, _)| client.sources(&view, *mirror, 0)).filter(|source| source.disk != id);
+    let others = shared.flat_map(|(mirror, _)| client.reachable(&view, *mirror, 0)).filter(|source| source.disk != id);
     let others: BTreeMap<_, _> = others.map(|source| (source.disk, source.node)).collect();
     if view.config.level < Level::REVISIONS {
         return false;

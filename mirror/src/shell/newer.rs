@@ -35,7 +35,7 @@ impl Client {
     pub(super) async fn newer_than(&self, first: BlockNo, counter: u64) -> Result<Newer, MirrorError> {
         let request = || Request::Newer { mirror: first.mirror, first: first.index, counter };
         let accept = |reply| if let Reply::Newer(found, next) = reply { Some((found, next)) } else { None };
-        let (found, next) = self.ask_any(first.mirror, request, accept).await?;
+        let (found, next) = self.ask_any(first.mirror, Client::sources, request, accept).await?;
         let mut blocks = Vec::with_capacity(found.len());
         for (index, tag) in found {
             let block = BlockNo::new(first.mirror, index);

@@ -158,6 +158,29 @@ async fn copies_returning_in_turn_agree() {
     world.copies_agree().await;
 }
 
+/// Node 1 brings a write that node 2 lacks, and recovery keeps it. A read of node 2's copy alone would have missed it.
+#[tokio::test(start_paused = true)]
+async fn reads_wait_for_all_current_copies() {
+    let mut world = World::new(33, 3, 2).await;
+    let (writing, both_down) = half_written(&world).await;
+    drop(writing);
+    for n in [1, 2] {
+        world.crash(n, 1);
+    }
+    world.group.apply(&both_down);
+    world.net.heal(NodeId(1), NodeId(2));
+    world.up(2).await;
+    let c = world.at(3);
+    let reading = tokio::spawn(async move { read(&c, 1).await });
+    let free = tokio::spawn(world.at(3).region_free(M, 0));
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert!(!free.is_finished(), "the write may have taken a block that looks free");
+    within(1, world.at(3).space(M)).await.unwrap();
+    world.up(1).await;
+    world.in_sync().await;
+    assert_eq!((within(60, reading).await.unwrap(), read(&world.at(3), 1).await), (7, 7));
+}
+
 #[tokio::test(start_paused = true)]
 async fn requests_of_an_older_epoch_are_refused() {
     let world = World::new(13, 3, 2).await;
