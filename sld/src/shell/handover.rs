@@ -1,6 +1,7 @@
 //! Gives up tokens that other nodes want: tells the file system, flushes, and answers the master.
 
-use super::disk::{DiskShared, SMALL_BYTES, SYNC_PAUSE, State, flushed};
+use super::disk::{DiskShared, SMALL_BYTES, SYNC_PAUSE, State};
+use super::flush::flushed;
 use super::meters;
 use crate::api::{Extent, FlushTarget, Mode, ObjectId};
 use crate::blocks::allocator::Outcome;

@@ -1,10 +1,14 @@
 //! Runs the cores, with the locks around them, the tasks and the messages. Works unchanged in the deterministic simulator.
 
+mod acquire;
 mod commit;
 mod cut;
 mod disk;
+mod driver;
 mod early;
 mod fetch;
+mod flush;
+mod handle;
 mod handover;
 mod lease;
 mod locks;
@@ -22,7 +26,8 @@ mod suspects;
 mod usage;
 mod view;
 
-pub use disk::{PulsarDisk, Status};
+pub use disk::PulsarDisk;
+pub use handle::Status;
 pub use locks::{Bequest, Claim, Grant, LockUse, Locks, LostLocks};
 pub use node::{Options, Sld};
 pub use notices::{Heed, Notices};

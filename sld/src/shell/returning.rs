@@ -9,7 +9,8 @@
 //!
 //! Excludes: the messages between the nodes (`node`), and the versions (`parking`).
 
-use super::disk::{DiskShared, Held, Wants};
+use super::acquire::{Held, Wants};
+use super::disk::DiskShared;
 use super::locks::{Grant, Locks, ParkedLocks, broken};
 use super::node::{Absence, LEASE_POLL, Node, Sld};
 use super::parking::Kept;

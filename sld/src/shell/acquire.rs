@@ -1,0 +1,89 @@
+//! Takes the tokens of an operation.
+
+use super::disk::PulsarDisk;
+use super::node::Node;
+use crate::absence::{Courtesy, Planted};
+use crate::api::{Mode, ObjectId, Purpose, TokenSet, Want};
+use crate::tokens::Tokens;
+use std::sync::Arc;
+
+/// Most operations need so few tokens that their list needs no allocation.
+pub(super) type Wants = smallvec::SmallVec<[Want; 3]>;
+
+/// Tokens in use by one operation. Dropping the set ends that use.
+pub(super) struct Held {
+    pub(super) node: Arc<Node>,
+    pub(super) generation: u64,
+    pub(super) held: Wants,
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        if !self.held.is_empty() {
+            self.node.step(|t, now, step| {
+                t.with(now, step, |h, out| {
+                    self.held.iter().for_each(|(object, mode)| h.done(self.generation, *object, *mode, out))
+                });
+            });
+        }
+    }
+}
+
+pub(super) fn sorted(wants: &[Want]) -> Wants {
+    let mut wants = Wants::from_slice(wants);
+    wants.sort_by(|a, b| a.0.cmp(&b.0).then(b.1.cmp(&a.1)));
+    wants.dedup_by_key(|w| w.0);
+    wants
+}
+
+impl PulsarDisk {
+    /// Whether this handle may use the tokens and blocks that the node has in memory.
+    pub(super) fn trusts_memory(&self) -> bool {
+        if self.purpose == Purpose::LastKnown { !self.shared.node.is_stopped() } else { self.shared.node.serving() }
+    }
+
+    pub(super) fn try_tokens(&self, wants: &[Want]) -> Option<TokenSet> {
+        if !self.trusts_memory() || self.gives_way(wants) {
+            return None;
+        }
+        let generation = self.shared.node.look_state(|s| {
+            (s.absence.is_none() && s.tokens.holder.try_acquire(wants)).then(|| self.begin_use(&mut s.tokens, wants))
+        })?;
+        Some(TokenSet::new(Held { node: self.shared.node.clone(), generation, held: Wants::from_slice(wants) }))
+    }
+
+    /// Waits for sorted tokens of one generation. Returns `None` if this handle may not use them by then.
+    pub(super) async fn wait_tokens(&self, wants: &[Want], generation: u64) -> Option<TokenSet> {
+        let node = &self.shared.node;
+        if wants.len() > 1 {
+            node.step(|t, now, step| t.with(now, step, |h, out| h.ask_together(wants, out)));
+        }
+        let mut tokens = Held { node: node.clone(), generation, held: Wants::new() };
+        for &(object, mode) in wants {
+            node.wait_token(object, mode, generation).await?;
+            tokens.held.push((object, mode));
+        }
+        // The death of the last holder may have ended the wait.
+        (node.serving() && !self.gives_way(wants)).then(|| {
+            node.look(|t| self.begin_use(t, wants));
+            TokenSet::new(tokens)
+        })
+    }
+
+    /// Notes the uses of an operation that has got its tokens. Returns the generation of the tokens.
+    fn begin_use(&self, tokens: &mut Tokens, wants: &[Want]) -> u64 {
+        let has_free_reads = self.shared.node.options.planted == Some(Planted::FreeReads);
+        let is_look_up = |mode| self.purpose == Purpose::LookUp || has_free_reads && mode == Mode::Shared;
+        for (object, _) in wants.iter().filter(|(object, mode)| tokens.holder.begins_use(*object, is_look_up(*mode))) {
+            self.shared.node.uses.lock().note(*object);
+        }
+        tokens.holder.generation()
+    }
+
+    /// Whether this handle must leave these objects alone, for the sake of an absent node.
+    pub(super) fn gives_way(&self, wants: &[Want]) -> bool {
+        self.purpose == Purpose::Upkeep
+            && wants.iter().any(|(object, _)| matches!(object, ObjectId::Inode(_)))
+            && self.shared.node.courtesy(Courtesy::is_due)
+    }
+}

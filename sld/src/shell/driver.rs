@@ -1,0 +1,171 @@
+//! The task that hands groups to the mirrors. Each disk has only one, because the order of the groups matters.
+
+use super::disk::{DiskShared, State};
+use crate::api::ObjectId;
+use crate::blocks::allocator::Outcome;
+use crate::blocks::writeback::{Settled, Ticket, WriteBack};
+use crate::blocks::young::Young;
+use cluster::{BlockNo, MirrorId};
+use mirror::{Kind, MirrorError, Version};
+use parking_lot::MutexGuard;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+
+/// Interval between checks of the age of dirty blocks.
+pub(super) const AGE_TICK: Duration = Duration::from_millis(250);
+/// Age at which hastened changes are written. With one more tick, they start within a second, and still in large groups.
+const AGE_HASTENED: Duration = Duration::from_millis(700);
+/// Maximum number of bytes older than `age_start` that each check asks to write.
+const AGE_BYTES: usize = 4 << 20;
+
+/// The end of a call to the mirrors for a group.
+enum Step {
+    /// The disks have answered its claims, and refuse the blocks at these indexes.
+    Vetted(MirrorId, Result<BTreeSet<u32>, MirrorError>),
+    /// The group has ended with this counter, or with 0 if it was empty.
+    Written(Result<u64, MirrorError>),
+}
+
+impl DiskShared {
+    /// Hands groups to the mirrors, and handles the results.
+    pub(super) async fn drive(self: Arc<Self>) {
+        let mut groups: JoinSet<(Ticket, Step)> = JoinSet::new();
+        let mut tick = tokio::time::interval(AGE_TICK);
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut has_ticked = false;
+        loop {
+            let pump = if std::mem::take(&mut has_ticked) { WriteBack::overtake } else { WriteBack::pump };
+            let mut questions = Vec::new();
+            let (submissions, writer) = {
+                let mut state = self.state.lock();
+                let new = if state.parked.is_none() { pump(&mut state.wb) } else { Vec::new() };
+                for s in std::mem::take(&mut state.again).into_iter().chain(new) {
+                    questions.extend((!s.claims.is_empty()).then(|| (s.ticket, s.mirror, s.claims.clone())));
+                    state.vetting.push(s);
+                }
+                let ready = state.vetting.take_ready();
+                state.writing += ready.len();
+                (ready, Some(state.incarnation))
+            };
+            for (ticket, mirror, claims) in questions {
+                let answer = self.node.mirrors.refused(mirror, claims);
+                groups.spawn(async move { (ticket, Step::Vetted(mirror, answer.await)) });
+            }
+            for s in submissions {
+                let write = (!s.group.writes.is_empty()).then(|| self.node.mirrors.submit_as(writer, s.mirror, s.group));
+                groups.spawn(async move {
+                    let Some(write) = write else { return (s.ticket, Step::Written(Ok(0))) };
+                    (s.ticket, Step::Written(write.await.map(Version::counter)))
+                });
+            }
+            tokio::select! {
+                biased;
+                _ = tick.tick() => {
+                    self.age();
+                    has_ticked = true;
+                }
+                Some(done) = groups.join_next(), if !groups.is_empty() => {
+                    if let Ok((ticket, result)) = done {
+                        self.advance(ticket, result);
+                    }
+                    while let Some(done) = groups.try_join_next() {
+                        if let Ok((ticket, result)) = done {
+                            self.advance(ticket, result);
+                        }
+                    }
+                }
+                () = self.kick.notified() => {}
+            }
+        }
+    }
+
+    fn age(&self) {
+        let now = self.node.cluster.now();
+        let o = &self.node.options;
+        cluster::buffer::trim();
+        let mut state = self.state.lock();
+        let State { wb, hastened, .. } = &mut *state;
+        wb.want_old((now - AGE_HASTENED).min(*hastened), usize::MAX, o.dirty_bytes / 4);
+        state.wb.want_old(now - o.age_start, AGE_BYTES, o.dirty_bytes / 4);
+        state.wb.want_old(now - o.age_max, usize::MAX, o.dirty_bytes / 4);
+    }
+
+    fn advance(self: &Arc<Self>, ticket: Ticket, step: Step) {
+        let mut state = self.state.lock();
+        state.writing -= usize::from(matches!(step, Step::Written(_)));
+        match step {
+            Step::Vetted(mirror, Ok(refused)) => {
+                state.vetting.answered(mirror, ticket, &refused);
+                state.wb.refuse(ticket, &refused);
+                if !refused.is_empty() {
+                    state.gate.young = Young::default();
+                }
+                return;
+            }
+            Step::Written(Ok(counter)) => state.wb.sent(ticket, counter),
+            // The node's return decides about the group.
+            Step::Written(Err(MirrorError::Fenced { counter })) => return state.wb.sent(ticket, counter),
+            Step::Vetted(_, Err(MirrorError::Fenced { .. } | MirrorError::Shutdown))
+            | Step::Written(Err(MirrorError::Shutdown)) => return,
+            Step::Vetted(_, Err(error)) | Step::Written(Err(error)) => {
+                tracing::error!(fs = %self.fs, %error, "cannot complete a write");
+                state.wb.refuse_all(ticket);
+            }
+        }
+        if state.parked.is_none() {
+            // The group's flushes end even if the disks have refused some blocks, so that no revoke waits for ever.
+            state.wb.born(ticket).into_iter().for_each(|born| self.node.calls.done(born));
+            let settled = state.wb.acked(ticket);
+            self.settle(state, settled);
+        }
+    }
+
+    /// Acts on versions that are durable or lost.
+    pub(super) fn settle(self: &Arc<Self>, mut state: MutexGuard<'_, State>, mut settled: Settled) {
+        let mut outcome = Outcome::default();
+        state.moved = self.node.cluster.now();
+        let lost = Vec::from_iter(settled.lost.iter().map(|(_, object)| *object).collect::<BTreeSet<_>>());
+        self.upcalls.get().filter(|_| !lost.is_empty()).inspect(|upcalls| upcalls.undone(&lost));
+        self.tell_unsaved(&state, &settled.saved, false);
+        state.untold += u32::from(!lost.is_empty());
+        state.losses.add(std::mem::take(&mut settled.lost));
+        let (freed, wakes) = state.settled(settled, &mut outcome);
+        drop(state);
+        // Freed blocks come first. Once a flush ends, tokens may go, and with them the knowledge that the blocks were ours.
+        self.came_back(&freed);
+        self.outcome(outcome);
+        if !lost.is_empty() {
+            self.tell_lost(&lost);
+        }
+        for wake in wakes {
+            let _ = wake.send(());
+        }
+        self.room.notify_waiters();
+    }
+
+    /// Tells the file system which of these objects are now in the given state. The lock keeps these calls in order.
+    pub(super) fn tell_unsaved(&self, state: &State, objects: &[ObjectId], is_unsaved: bool) {
+        let Some(upcalls) = self.upcalls.get() else { return };
+        for object in objects.iter().filter(|object| state.wb.is_unsaved(**object) == is_unsaved) {
+            upcalls.unsaved(*object, is_unsaved);
+        }
+    }
+}
+
+impl State {
+    /// Applies the effects of settled versions. Returns the blocks that have come back, and the wakers for the callers of
+    /// flushes that are complete.
+    fn settled(&mut self, settled: Settled, outcome: &mut Outcome) -> (Vec<(BlockNo, ObjectId)>, Vec<oneshot::Sender<()>>) {
+        for block in settled.durable {
+            self.allocator.durable(block, outcome);
+        }
+        settled.kept.into_iter().for_each(|block| self.allocator.stays(block));
+        for (block, object, tag, data) in settled.clean.into_iter().filter(|(_, _, tag, _)| tag.kind != Kind::Kept) {
+            self.cache.insert_written(object, block, tag, &data);
+        }
+        (settled.freed, settled.flushed.iter().filter_map(|flush| self.flushes.remove(flush)).collect())
+    }
+}

@@ -1,0 +1,381 @@
+//! `PulsarDisk` as its callers see it: its status, and `api::Disk`.
+
+use super::acquire::{Held, Wants, sorted};
+use super::disk::PulsarDisk;
+use super::driver::AGE_TICK;
+use super::node::{LEASE_POLL, TokenState};
+use super::search::Wanted;
+use crate::api::{
+    Block, CommitMark, Disk, DiskError, EarlyBar, EarlyData, Extent, FlushTarget, InWindow, Mode, ObjectId, Operation, Purpose,
+    TokenSet, Upcalls, Usage, Use, Want,
+};
+use crate::blocks::allocator::Outcome;
+use crate::blocks::search::Goal;
+use crate::calls::Calls;
+use cluster::config::{Life, Snapshots};
+use cluster::{BlockNo, BoxFuture, FsId, MirrorId};
+use mirror::{BlockRead, Newer, Tag};
+use serde::Serialize;
+use std::any::Any;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How often the patience of `acquire_more` doubles at most.
+const DOUBLINGS_MAX: u32 = 6;
+
+/// The state of a disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Status {
+    /// Number of bytes that are not durable yet.
+    pub dirty_bytes: u64,
+    /// The memory of the clean blocks, in bytes.
+    pub cached_bytes: u64,
+    /// Number of tokens that this node holds, over all its file systems.
+    pub tokens: u64,
+    /// Number of leased regions.
+    pub regions: u64,
+    /// Number of free blocks in them.
+    pub regions_free: u64,
+    /// Number of blocks that are allocated and not durable yet.
+    pub allocated: u64,
+}
+
+impl PulsarDisk {
+    /// The current state of the disk.
+    pub fn status(&self) -> Status {
+        let tokens = self.shared.node.look(|t| t.holder.held_count()) as u64;
+        let state = self.shared.state.lock();
+        Status {
+            dirty_bytes: state.wb.dirty_bytes() as u64,
+            cached_bytes: state.cache.bytes() as u64,
+            tokens,
+            regions: state.allocator.regions().len() as u64,
+            regions_free: state.allocator.free(),
+            allocated: state.allocator.pending_count() as u64,
+        }
+    }
+
+    /// How long this node has been unable to make any write durable. There is no majority, the node's return has not
+    /// ended, or the remaining writes are for unreachable mirrors.
+    pub fn is_stuck_for(&self) -> Duration {
+        let cluster = &self.shared.node.cluster;
+        let now = cluster.now();
+        let absent = self.shared.node.look_state(|s| Some(now.since(s.absence.as_ref()?.since).max(LEASE_POLL)));
+        let state = self.shared.state.lock();
+        let waits = state.allocator.has_away() && !state.wb.is_empty();
+        let alone = now.since(cluster.lease_until()).max(absent.unwrap_or_default());
+        if waits { alone.max(now.since(state.moved)) } else { alone }
+    }
+
+    /// Objects with changes that are not durable yet, and not expendable.
+    pub fn dirty_objects(&self) -> Vec<ObjectId> {
+        self.shared.state.lock().wb.dirty_objects()
+    }
+
+    /// Panics if an invariant of the disk's cores is broken.
+    pub fn check_invariants(&self) {
+        let state = self.shared.state.lock();
+        state.wb.check_invariants();
+        state.allocator.check_invariants();
+    }
+}
+
+impl Disk for PulsarDisk {
+    fn for_purpose(&self, purpose: Purpose) -> Option<Arc<dyn Disk>> {
+        Some(Arc::new(PulsarDisk { purpose, ..self.clone() }))
+    }
+
+    fn acquire<'a>(&'a self, wants: &'a [Want]) -> BoxFuture<'a, Result<TokenSet, DiskError>> {
+        Box::pin(async move {
+            let wants = sorted(wants);
+            if let Some(tokens) = self.try_tokens(&wants) {
+                return Ok(tokens);
+            }
+            let node = &self.shared.node;
+            loop {
+                let generation = node.wait_returned().await?;
+                if self.gives_way(&wants) {
+                    tokio::time::sleep(AGE_TICK).await;
+                    continue;
+                }
+                if let Some(tokens) = self.wait_tokens(&wants, generation).await {
+                    return Ok(tokens);
+                }
+            }
+        })
+    }
+
+    fn acquire_more<'a>(&'a self, wants: &'a [Want], failures: u32) -> BoxFuture<'a, Option<TokenSet>> {
+        Box::pin(async move {
+            let wants = sorted(wants);
+            // If the caller's tokens are lost, the node's return waits for the caller.
+            let is_current = |s: &TokenState| s.absence.is_none() && s.tokens.serving() && !s.tokens.holder.zombies();
+            let generation = self.shared.node.look_state(|s| is_current(s).then(|| s.tokens.holder.generation()));
+            let generation = generation.filter(|_| !self.gives_way(&wants))?;
+            let patience = self.shared.node.options.patience * (1 << failures.min(DOUBLINGS_MAX));
+            tokio::time::timeout(patience, self.wait_tokens(&wants, generation)).await.ok()?
+        })
+    }
+
+    fn is_wanted(&self, object: ObjectId) -> bool {
+        self.shared.node.look(|t| t.holder.is_wanted(object))
+    }
+
+    fn try_acquire(&self, wants: &[Want]) -> Option<TokenSet> {
+        self.try_tokens(&sorted(wants))
+    }
+
+    fn ask_ahead(&self, wants: &[Want]) {
+        self.shared.node.step(|t, now, step| t.with(now, step, |h, out| h.ask_ahead(wants, out)));
+    }
+
+    fn contention(&self) -> u64 {
+        self.shared.node.look(|t| t.holder.contention())
+    }
+
+    fn adopt(&self, object: ObjectId) -> TokenSet {
+        let mut outcome = Outcome::default();
+        let (generation, adopted) = self.shared.node.step(|t, now, step| {
+            let adopted = match object {
+                ObjectId::Inode(packed) => {
+                    let mut state = self.shared.state.lock();
+                    let block = BlockNo::unpack(packed);
+                    // The block is no longer ours if the node was cut off since. Then the commit will fail.
+                    let ours = state.allocator.is_pending(block);
+                    if ours {
+                        state.losses.renewed(block);
+                        state.allocator.adopted(block, &mut outcome);
+                    }
+                    ours
+                }
+                _ => true,
+            };
+            if adopted {
+                t.with(now, step, |h, out| h.adopt(object, out));
+            }
+            (t.holder.generation(), adopted)
+        });
+        self.shared.outcome(outcome);
+        let held = if adopted { Wants::from_slice(&[(object, Mode::Exclusive)]) } else { Wants::new() };
+        TokenSet::new(Held { node: self.shared.node.clone(), generation, held })
+    }
+
+    fn read(&self, object: ObjectId, block: BlockNo) -> BoxFuture<'_, Result<Block, DiskError>> {
+        Box::pin(async move {
+            if let Some(data) = self.try_read(object, block) {
+                return Ok(data);
+            }
+            self.shared.read_many(object, &[block]).await?.pop().ok_or(DiskError::NoSuchBlock(block))
+        })
+    }
+
+    fn try_read(&self, object: ObjectId, block: BlockNo) -> Option<Block> {
+        self.trusts_memory().then(|| self.shared.state.lock().local(object, block)).flatten()
+    }
+
+    fn read_many<'a>(&'a self, object: ObjectId, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<Block>, DiskError>> {
+        Box::pin(self.shared.read_many(object, blocks))
+    }
+
+    fn read_ahead(&self, blocks: &[(ObjectId, BlockNo)]) {
+        self.shared.read_ahead(blocks);
+    }
+
+    fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>> {
+        let goal = if self.purpose == Purpose::Repair { Goal::Repair } else { Goal::Blocks };
+        Box::pin(self.shared.alloc(goal, use_, near, count))
+    }
+
+    fn alloc_for_removal(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>> {
+        let goal = if self.purpose == Purpose::Repair { Goal::Repair } else { Goal::Removal };
+        Box::pin(self.shared.search(goal, Wanted::Blocks { use_, near, count }))
+    }
+
+    fn try_alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent> {
+        self.shared.lacks_peers(use_, near, count).is_none().then(|| self.shared.try_alloc(use_, near, count))?
+    }
+
+    fn alloc_beside(&self, use_: Use, inode: BlockNo, near: BlockNo, count: u32) -> Option<Extent> {
+        self.shared.alloc_beside(use_, inode, near, count)
+    }
+
+    fn alloc_in_window(&self, place: InWindow, count: u32) -> BoxFuture<'_, Option<Extent>> {
+        Box::pin(self.shared.alloc_in_window(place, count))
+    }
+
+    fn unalloc(&self, extent: Extent) {
+        let mut outcome = Outcome::default();
+        self.shared.state.lock().allocator.unalloc(extent, &mut outcome);
+        self.shared.outcome(outcome);
+    }
+
+    fn send_early(&self, near: BlockNo, tag: Tag, data: bytes::Bytes) -> BoxFuture<'_, Option<Box<dyn EarlyData>>> {
+        Box::pin(self.send(near, tag, data))
+    }
+
+    fn bar_early(&self) -> BoxFuture<'_, Result<Box<dyn EarlyBar>, DiskError>> {
+        Box::pin(self.bar())
+    }
+
+    fn admit(&self) -> BoxFuture<'_, Result<(), DiskError>> {
+        Box::pin(self.shared.admit(None))
+    }
+
+    fn admit_to(&self, object: ObjectId) -> BoxFuture<'_, Result<(), DiskError>> {
+        Box::pin(self.shared.admit(Some(object)))
+    }
+
+    fn commit_for(&self, operation: Operation, call: Option<&dyn Any>) -> Result<(), DiskError> {
+        self.shared.commit(operation, call)
+    }
+
+    fn hasten(&self) {
+        self.shared.state.lock().hastened = self.shared.node.cluster.now();
+    }
+
+    fn flush<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
+        Box::pin(self.shared.flush(targets))
+    }
+
+    fn flush_quietly<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
+        Box::pin(self.shared.flush_quietly(targets))
+    }
+
+    fn flush_under_tokens<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
+        Box::pin(self.shared.flush_under_tokens(targets))
+    }
+
+    fn saved_until(&self, object: ObjectId) -> CommitMark {
+        let wb = &self.shared.state.lock().wb;
+        CommitMark(wb.oldest(object).map_or(wb.last_id().0, |oldest| oldest.0 - 1))
+    }
+
+    fn last_commit(&self) -> CommitMark {
+        CommitMark(self.shared.state.lock().wb.last_id().0)
+    }
+
+    fn has_loss(&self, object: ObjectId) -> bool {
+        self.shared.state.lock().losses.has(&FlushTarget::Object(object))
+    }
+
+    fn loss_count(&self) -> u64 {
+        self.shared.state.lock().losses.count()
+    }
+
+    fn has_lost_since(&self, object: ObjectId, count: u64) -> bool {
+        self.shared.state.lock().losses.has_since(object, count)
+    }
+
+    fn restore_loss(&self, object: ObjectId) {
+        self.shared.state.lock().losses.restore_inode(object);
+    }
+
+    fn inherit_losses(&self, objects: &[ObjectId]) {
+        let mut state = self.shared.state.lock();
+        state.losses.add_inodes(objects);
+        state.untold += 1;
+        drop(state);
+        self.shared.tell_lost(objects);
+    }
+
+    fn set_open(&self, object: ObjectId, open: bool) {
+        self.shared.node.step(|t, now, step| t.with(now, step, |h, out| h.set_open(object, open, out)));
+    }
+
+    fn open_elsewhere(&self, object: ObjectId) -> Option<bool> {
+        self.shared.node.look(|t| t.holder.open_elsewhere(object))
+    }
+
+    fn usage(&self) -> BoxFuture<'_, Result<Usage, DiskError>> {
+        Box::pin(self.shared.usage())
+    }
+
+    fn recall_frees(&self) -> BoxFuture<'_, Result<(), DiskError>> {
+        Box::pin(self.shared.recall_frees())
+    }
+
+    fn has_room(&self, blocks: u64) -> BoxFuture<'_, Result<bool, DiskError>> {
+        Box::pin(self.shared.has_room(blocks))
+    }
+
+    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {
+        Box::pin(async move {
+            match self.shared.node.mirrors.tags(first, count).await {
+                Ok(tags) => Ok(tags.into_iter().map(|(tag, _)| tag).collect()),
+                Err(_) if self.shared.is_released(first.mirror) => Ok(vec![Tag::default(); count as usize]),
+                Err(error) => Err(super::fetch::disk_error(error)),
+            }
+        })
+    }
+
+    fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
+        self.shared.node.mirrors.skip_empty(first)
+    }
+
+    fn stored<'a>(&'a self, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>> {
+        Box::pin(async move { self.shared.node.mirrors.read(blocks.to_vec()).await.map_err(super::fetch::disk_error) })
+    }
+
+    fn dated_tags(&self, blocks: Extent) -> BoxFuture<'_, Result<Vec<(Tag, u64)>, DiskError>> {
+        Box::pin(async move {
+            let tags = self.shared.node.mirrors.tags(blocks.start, blocks.len).await.map_err(super::fetch::disk_error)?;
+            Ok(tags.into_iter().map(|(tag, version)| (tag, version.counter())).collect())
+        })
+    }
+
+    fn newer(&self, first: BlockNo, counter: u64) -> BoxFuture<'_, Result<Newer, DiskError>> {
+        Box::pin(async move {
+            match self.shared.node.mirrors.newer(first, counter).await {
+                Err(_) if self.shared.is_released(first.mirror) => Ok(Newer { blocks: Vec::new(), next: u32::MAX }),
+                newer => newer.map_err(super::fetch::disk_error),
+            }
+        })
+    }
+
+    fn snapshots(&self) -> Arc<Snapshots> {
+        self.shared.state.lock().gate.snapshots.clone()
+    }
+
+    fn until_cut(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move { self.shared.until_cut().await })
+    }
+
+    fn maybe_old(&self, blocks: Extent) -> Vec<Extent> {
+        self.shared.maybe_old(blocks)
+    }
+
+    fn life(&self) -> Life {
+        self.shared.state.lock().gate.life
+    }
+
+    fn compare(&self, blocks: Extent) -> BoxFuture<'_, Result<bool, DiskError>> {
+        Box::pin(async move {
+            let agree = self.shared.node.mirrors.compare(blocks.start, blocks.len).await.map_err(super::fetch::disk_error)?;
+            // All copies of a released mirror agreed that it was empty.
+            Ok(agree || self.shared.is_released(blocks.start.mirror))
+        })
+    }
+
+    fn let_go(&self, object: ObjectId) {
+        self.shared.let_go(object);
+    }
+
+    fn distrust(&self, object: ObjectId) {
+        self.shared.node.look(|t| t.holder.outdate_all_blocks(object));
+        self.shared.state.lock().cache.drop_object(object);
+    }
+
+    fn mirrors(&self) -> Vec<(MirrorId, u32)> {
+        self.shared.mirrors()
+    }
+
+    fn calls(&self) -> Option<(&Arc<Calls>, FsId)> {
+        Some((&self.shared.node.calls, self.shared.fs))
+    }
+
+    fn set_upcalls(&self, upcalls: Arc<dyn Upcalls>) {
+        if self.shared.upcalls.set(upcalls).is_err() {
+            tracing::warn!(fs = %self.shared.fs, "the upcalls were set twice; the first ones stay");
+        }
+    }
+}
