@@ -517,6 +517,16 @@ pub trait Disk: Any + Send + Sync {
         vec![blocks]
     }
 
+    /// Whether this node has the exclusive token, and another one has recently had to wait for its changes to the object.
+    fn is_changed_in_turns(&self, _object: ObjectId) -> bool {
+        false
+    }
+
+    /// Whether an accepted loss has reverted some mirrors, and their repair has not ended. Pointers may be wrong until then.
+    fn awaits_repair(&self) -> bool {
+        false
+    }
+
     /// This node's incarnation. It changes when the cluster has declared the node dead.
     fn life(&self) -> Life {
         Life::default()

@@ -75,6 +75,7 @@ struct State {
     open_elsewhere: BTreeSet<ObjectId>,
     /// Whether the open files of other nodes are unknown.
     in_doubt: bool,
+    awaits_repair: bool,
     lost: Vec<FlushTarget>,
     loss_count: u64,
     commits: u64,
@@ -249,6 +250,11 @@ impl MemoryDisk {
     /// Simulates a state in which the open files of other nodes are unknown.
     pub fn set_in_doubt(&self, in_doubt: bool) {
         self.shared.state.lock().in_doubt = in_doubt;
+    }
+
+    /// Simulates the time between an accepted loss and its repair.
+    pub fn set_awaits_repair(&self, awaits_repair: bool) {
+        self.shared.state.lock().awaits_repair = awaits_repair;
     }
 
     /// Simulates another node that has an object open.
@@ -608,6 +614,10 @@ impl Disk for MemoryDisk {
 
     fn snapshots(&self) -> Arc<Snapshots> {
         self.shared.state.lock().timeline.snapshots.clone()
+    }
+
+    fn awaits_repair(&self) -> bool {
+        self.shared.state.lock().awaits_repair
     }
 
     fn life(&self) -> Life {

@@ -18,7 +18,7 @@ use crate::error::{FsError, Result};
 use crate::planted::{self, Bug};
 use bytes::Bytes;
 use cluster::BlockNo;
-use sld::{After, Extent, WriteId};
+use sld::{After, Disk, Extent, Kind, RUN_MAX, WriteId};
 use std::collections::BTreeMap;
 
 /// Flag of an inode: a truncation is unfinished, so records beyond the end of the file still point to old data. They must
@@ -135,6 +135,25 @@ pub(crate) async fn map(source: Source<'_>, inode: &Inode, from: u64, to: u64) -
     }
     let records = records(source, inode, from, to - 1).await?;
     Ok(visible(&records).filter_map(|run| run.clip(from, to)).collect())
+}
+
+/// Fails if a block of these runs has another place in the same file. A reverted record can point to a block that the file has freed
+/// and used again, and the disk checks only the owner. This reads tags, but only between an accepted loss and its repair.
+pub(crate) async fn check_places(disk: &dyn Disk, inode: &Inode, runs: impl Iterator<Item = Run>) -> Result<()> {
+    if !disk.awaits_repair() {
+        return Ok(());
+    }
+    for run in runs {
+        for at in (run.at..run.end()).step_by(RUN_MAX as usize) {
+            let tags = disk.tags(run.block(at), (run.end() - at).min(RUN_MAX.into()) as u32).await?;
+            let mut own =
+                (at..).zip(tags).filter(|(_, tag)| tag.owner == inode.ino.0 && !matches!(tag.kind, Kind::Free | Kind::Kept));
+            if let Some((at, _)) = own.find(|(at, tag)| (tag.kind, tag.offset) != (Kind::Data, *at)) {
+                return Err(FsError::corrupt(run.block(at), "the block holds another part of the file"));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// The run that holds block `at`, or the first one after it.

@@ -344,6 +344,10 @@ impl Disk for PulsarDisk {
         self.shared.maybe_old(blocks)
     }
 
+    fn awaits_repair(&self) -> bool {
+        !self.shared.state.lock().reverts.is_empty()
+    }
+
     fn life(&self) -> Life {
         self.shared.state.lock().gate.life
     }

@@ -74,6 +74,7 @@ pub(super) async fn put(
         zero_tail(tx, inode, size, if reserves { u64::MAX } else { first }).await?;
     }
     let mapped = extent::map(tx.source(), inode, first.saturating_sub(1), end).await?;
+    extent::check_places(tx.disk(), inode, mapped.iter().filter_map(|run| run.clip(first, end))).await?;
     let was_reserved = mapped.iter().any(|run| run.unwritten && run.end() > first);
     let (mapped, replaced) = overlay(inode, mapped, early);
     let (all, fresh) = fill_holes(tx, inode, first..end, &mapped, !fill.is_zeros()).await?;

@@ -53,6 +53,7 @@ impl FileSystem {
         }
         let (first, last) = (offset / BS, (end - 1) / BS);
         let runs = extent::map(Source::disk(self.disk()), inode, first, last + 1).await?;
+        extent::check_places(self.disk(), inode, runs.iter().copied()).await?;
         let places: Vec<BlockNo> = written_blocks(&runs).collect();
         if let (0, Some(first), Some(parent)) = (offset, places.first(), inode.parents.first()) {
             self.trees.read(Ino(parent.dir), inode.blocks, || self.disk().try_read(inode.object(), *first).is_none());

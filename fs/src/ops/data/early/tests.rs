@@ -5,6 +5,8 @@ use crate::ops::data::{Allocate, At, Terms};
 use crate::ops::tests::{ROOT, clock};
 use crate::planted::{self, Bug};
 use crate::snapshot::tests::Scene;
+use crate::store::extent;
+use crate::store::transaction::Source;
 use crate::testing::crash::Graph;
 use crate::testing::fixture::some_bytes;
 use crate::{NewNode, SetAttributes};
@@ -250,4 +252,24 @@ async fn leaked_early_data_prevents_no_repair() {
         pair.bytes[10 * BS as usize..][..EARLY_MIN as usize].fill(1 + u8::from(is_newer));
         assert!(contents(&fs, ino).await == pair.bytes);
     }
+}
+
+/// Each early overwrite frees blocks that the next ones use again. So a reverted tree can point to another place of its own file.
+#[tokio::test]
+async fn reverted_pointers_reach_no_other_place() {
+    let mut pair = Pair::new(BLOCKS).await;
+    pair.write(0, 0, &large(1)).await;
+    let (fs, ino) = (pair.scene.fs.clone(), pair.ino);
+    let inode = fs.inode(ino).await.unwrap();
+    let runs = extent::map(Source::disk(fs.disk()), &inode, 0, 2).await.unwrap();
+    fs.memory().overwrite(runs[0].block(1), inode.tag(Kind::Data, 900), vec![2; BS as usize].into());
+    fs.memory().set_awaits_repair(true);
+    let read = async |at| fs.read_unnoticed(ino, at * BS, 1).await.map(|data| data.contiguous()[0]);
+    assert!(read(1).await.is_err_and(|error| error.is_damage()));
+    assert!(fs.write(ino, At::Offset(BS), Payload::new(BS, &[3]), false).await.is_err_and(|error| error.is_damage()));
+    fs.write(ino, At::Offset(2 * BS), Payload::new(2 * BS, &[3]), false).await.unwrap();
+    assert_eq!([read(0).await, read(2).await], [Ok(1), Ok(3)]);
+    fs.repair_all().await.unwrap();
+    fs.memory().set_awaits_repair(false);
+    assert_eq!(read(1).await, Ok(0));
 }
