@@ -49,6 +49,15 @@ struct Fetch<W> {
     waiters: Vec<W>,
 }
 
+/// The sleeping blocks that other nodes have changed.
+#[derive(Debug, Default)]
+pub struct Outdated {
+    /// All structures among them.
+    pub structures: Vec<BlockNo>,
+    /// The file data that small writes have changed.
+    pub pages: Vec<BlockNo>,
+}
+
 struct Whole {
     object: ObjectId,
     data: Block,
@@ -374,13 +383,15 @@ impl<W> Cache<W> {
     }
 
     /// Wakes the blocks of an object, except those that have `changed` since a grant. Drops all if they are of another grant.
-    /// Returns the structures among the changed ones.
-    pub fn wake(&mut self, object: ObjectId, since: u64, changed: &[Extent]) -> Vec<BlockNo> {
+    pub fn wake(&mut self, object: ObjectId, since: u64, changed: &[Extent]) -> Outdated {
         if self.asleep.peek(&object) != Some(&since) {
             self.drop_asleep(object);
-            return Vec::new();
+            return Outdated::default();
         }
         let structures = self.structures_in(object, changed).collect();
+        let is_cached = |block: &BlockNo| self.data.peek(&self.entry_of(*block)).is_some_and(|entry| entry.object == object);
+        let pages =
+            changed.iter().filter(|blocks| blocks.len < RUN_MIN).flat_map(|blocks| blocks.blocks()).filter(is_cached).collect();
         for blocks in changed {
             // An extent can be far longer than the cache.
             self.split_runs_at(*blocks);
@@ -389,7 +400,7 @@ impl<W> Cache<W> {
             }
         }
         self.asleep.pop(&object);
-        structures
+        Outdated { structures, pages }
     }
 
     /// Drops the blocks of an object if they sleep.

@@ -3,8 +3,9 @@
 use super::disk::{DiskShared, SMALL_BYTES, SYNC_PAUSE, State};
 use super::flush::flushed;
 use super::meters;
-use crate::api::{Extent, FlushTarget, Mode, ObjectId};
+use crate::api::{Extent, FlushTarget, Mode, ObjectId, RUN_MAX};
 use crate::blocks::allocator::Outcome;
+use crate::blocks::cache::Outdated;
 use crate::tokens::changes::Missed;
 use crate::tokens::message::Structures;
 use cluster::{BlockNo, Instant, MirrorId};
@@ -36,13 +37,15 @@ pub(super) struct Revoked {
 pub(super) struct Handovers {
     /// The time of each inode's last one.
     times: LruCache<ObjectId, Instant>,
+    /// The number of operations under each inode's last grant, also for clean ones.
+    operations: LruCache<ObjectId, u16>,
     /// Tokens whose flush is over. Those that end together share their envelopes.
     flushed: Vec<Revoked>,
 }
 
 impl Default for Handovers {
     fn default() -> Self {
-        Handovers { times: LruCache::new(WATCHED_MAX), flushed: Vec::new() }
+        Handovers { times: LruCache::new(WATCHED_MAX), operations: LruCache::new(WATCHED_MAX), flushed: Vec::new() }
     }
 }
 
@@ -132,8 +135,12 @@ impl DiskShared {
                 for &Revoked { object, keep, generation } in tokens.iter().filter(|token| !is_region(token)) {
                     let mut state = self.state.lock();
                     let blocks = if h.passes_on(object) { state.to_carry(object, h.written_blocks(object)) } else { Vec::new() };
+                    let operations = h.operations(object);
                     match h.flushed_with(generation, object, blocks, out) {
-                        Some(grant) => state.cache.put_asleep(object, grant),
+                        Some(grant) => {
+                            state.cache.put_asleep(object, grant);
+                            state.handovers.operations.put(object, operations);
+                        }
                         None if keep.is_none() => state.cache.drop_object(object),
                         None => {}
                     }
@@ -170,16 +177,21 @@ impl DiskShared {
 
     /// Wakes the sleeping blocks of an object whose token has come back. Call this under the `tokens` lock.
     ///
-    /// Returns the structures to fetch again. A short turn would otherwise end while it reads a directory leaf by leaf.
+    /// Returns the blocks to fetch again. A short turn would otherwise end while it reads them one by one.
     pub(super) fn granted(&self, object: ObjectId, missed: Option<Missed>) -> Vec<(ObjectId, BlockNo)> {
-        let cache = &mut self.state.lock().cache;
+        let State { cache, handovers, .. } = &mut *self.state.lock();
         let Some(Missed { since, changes }) = missed else {
             cache.drop_asleep(object);
             return Vec::new();
         };
+        let Outdated { structures, pages } = cache.wake(object, since, &changes.extents);
         // A freed block can change without the object's token, so only a pointer may bring it into the cache.
-        let most = if changes.has_frees { 0 } else { RENEWED_MAX };
-        cache.wake(object, since, &changes.extents).into_iter().take(most).map(|block| (object, block)).collect()
+        if changes.has_frees {
+            return Vec::new();
+        }
+        // A node that rarely reads the file must not wait for the pages of a busy writer.
+        let earned = handovers.operations.pop(&object).map_or(0, usize::from).min(RUN_MAX as usize);
+        structures.into_iter().take(RENEWED_MAX).chain(pages.into_iter().take(earned)).map(|block| (object, block)).collect()
     }
 
     /// Caches the structures that came with a token. Call this under the `tokens` lock.

@@ -180,6 +180,8 @@ struct Entry {
     is_prefetched: bool,
     /// Whether an operation has used the object since the last grant. A look-up is no use.
     has_use: bool,
+    /// The number of operations since that grant.
+    operations: u16,
 }
 
 impl Entry {
@@ -377,6 +379,11 @@ impl Holder {
         e.has_use
     }
 
+    /// The number of operations that have used a token since its grant.
+    pub fn operations(&self, object: ObjectId) -> u16 {
+        self.objects.get(&object).map_or(0, |e| e.operations)
+    }
+
     /// Whether `stamp` was called since another node could last read the object.
     pub fn is_stamped(&self, object: ObjectId) -> bool {
         self.objects.get(&object).is_some_and(|e| e.is_stamped)
@@ -515,6 +522,7 @@ impl Holder {
                 Mode::Shared => e.readers = e.readers.saturating_sub(1),
                 Mode::Exclusive => e.writer = false,
             }
+            e.operations = e.operations.saturating_add(1);
             if let Some(turn) = &mut e.turn {
                 turn.note_use(self.now);
             }
@@ -624,8 +632,9 @@ impl Holder {
                 if e.held.is_none() {
                     self.held_count += 1;
                 }
+                let asked = e.asked;
                 (e.held, e.seq, e.asked, e.open_elsewhere) = (Some(mode), seq, None, open_elsewhere);
-                (e.untold, e.is_wanted, e.has_reader, e.has_use) = (false, false, false, false);
+                (e.untold, e.is_wanted, e.has_reader, e.has_use, e.operations) = (false, false, false, false, 0);
                 e.revoke = None; // it was for an older grant, and the master has decided otherwise
                 e.owed = !e.queue.is_empty();
                 if mode == Mode::Exclusive {

@@ -86,6 +86,20 @@ async fn changed_structures_come_before_their_read() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn each_operation_earns_one_changed_page() {
+    let (world, file) = after_a_change().await;
+    let token = async || drop(world.disk(1).acquire(&[(inode(file.0[0]), Mode::Shared)]).await.unwrap());
+    file.read(&world.disk(1)).await;
+    token().await;
+    for index in 1..8 {
+        file.change(&world.disk(2), index, 2).await;
+    }
+    token().await;
+    sleep(Duration::from_millis(100)).await;
+    assert_eq!(file.read(&world.disk(1)).await, (14, 7 - 2));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_dead_writer_ends_all_sleep() {
     let (mut world, file) = after_a_change().await;
     world.disk(2).flush(&[FlushTarget::All]).await.unwrap();

@@ -212,7 +212,7 @@ fn nodes_read_only_changed_pages_again() {
         let reads = (world.taps.lock().fetches - before) as f64 / calls.count() as f64;
         calls.assert_no_stall("a read or a write");
         println!("{reads:.2} reads of a mirror for each call");
-        assert!(reads <= 0.3, "{reads} reads of a mirror for each call");
+        assert!(reads <= 0.1, "{reads} reads of a mirror for each call");
         Ok(())
     });
 }
