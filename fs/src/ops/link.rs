@@ -30,9 +30,14 @@ impl FileSystem {
     }
 
     async fn try_link(&self, ino: Ino, new_parent: Ino, new_name: &[u8]) -> Result<Attributes> {
-        let mut locks = Locks::new([(new_parent.object(), Mode::Exclusive), (ino.object(), Mode::Exclusive)]);
+        // The directory comes first, as in a removal. Otherwise each could keep what the other awaits.
+        let mut locks = Locks::new([(new_parent.object(), Mode::Exclusive)]);
         loop {
             let mut work = self.begin(&mut locks).await?;
+            if !work.want(ino.object(), Mode::Exclusive) {
+                locks.retry(work);
+                continue;
+            }
             let dir = work.load_dir(new_parent).await?;
             dir.refuse_if(IMMUTABLE)?;
             let project = dir.project;

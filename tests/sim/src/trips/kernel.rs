@@ -102,6 +102,13 @@ impl Kernel {
         self.request(self.fs.unlink(&Caller::default(), dir, name.as_bytes())).await
     }
 
+    pub(super) async fn link(&self, from: &str, to: &str) -> Result<()> {
+        let (file, (dir, name)) = (self.stat(from).await?, self.walk(to).await?);
+        self.find(dir, name).await?;
+        self.check_permissions(dir).await?;
+        self.request(self.fs.link(file, dir, name.as_bytes())).await.map(drop)
+    }
+
     pub(super) async fn rename(&self, from: &str, to: &str) -> Result<()> {
         let ((dir, name), (new_dir, new_name)) = (self.walk(from).await?, self.walk(to).await?);
         self.find(dir, name).await?.ok_or(FsError::NotFound)?;
