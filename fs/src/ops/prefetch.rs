@@ -42,6 +42,10 @@ impl Work<'_> {
         if !fs.trees.missed_name(dir, need, hash, (inode.blocks + 1) * NAMES_PER_BLOCK, fs.now().as_nanos()) {
             return;
         }
+        // The workers of a queue each take a few files. The others would have to take these tokens back.
+        if need != Need::Removal && fs.disk.is_changed_in_turns(dir.object()) {
+            return;
+        }
         let entries = self.following(inode, hash).await;
         let mode = if need == Need::Removal { Mode::Exclusive } else { Mode::Shared };
         fs.disk.ask_ahead(&Vec::from_iter(entries.iter().map(|(_, entry)| (entry.ino.object(), mode))));

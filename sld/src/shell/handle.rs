@@ -121,6 +121,11 @@ impl Disk for PulsarDisk {
         self.shared.node.look(|t| t.holder.is_wanted(object))
     }
 
+    fn is_changed_in_turns(&self, object: ObjectId) -> bool {
+        self.shared.node.look(|t| t.holder.held(object)) == Some(Mode::Exclusive)
+            && self.shared.state.lock().handovers.is_watched(object, self.shared.node.cluster.now())
+    }
+
     fn try_acquire(&self, wants: &[Want]) -> Option<TokenSet> {
         self.try_tokens(&sorted(wants))
     }

@@ -36,7 +36,7 @@ use cluster::{BlockNo, Instant, NodeId, VecSet};
 use lru::LruCache;
 use mirror::REGION_BLOCKS;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use turn::Turn;
+use turn::{Turn, Waits};
 
 /// Maximum number of objects for which the node expects a change.
 const CHANGED_MAX: std::num::NonZeroUsize = std::num::NonZeroUsize::new(256).unwrap();
@@ -190,14 +190,20 @@ impl Entry {
         self.revoke.filter(|_| self.turn.is_none())
     }
 
+    /// Whether this is the turn of a node that has changed the object, or has asked for the exclusive token.
+    fn has_writers_turn(&self) -> bool {
+        self.turn.as_ref().is_some_and(|turn| turn.is_for_change || self.has_changed)
+    }
+
     /// Ends the turn if a revoke has waited long enough for it. Otherwise returns the time for a timer, if the turn needs one.
-    fn advance_turn(&mut self, now: Instant, times: TurnTimes, hears_of_readers: bool) -> Option<Instant> {
+    fn advance_turn(&mut self, now: Instant, times: TurnTimes, hears_of_readers: bool, is_kept: bool) -> Option<Instant> {
         let keep = self.revoke?;
         let is_in_use = self.used() || !self.queue.is_empty();
         let lacks_mode = self.queue.front().is_some_and(|(_, mode)| self.held < Some(*mode));
-        let stalls_reader = self.has_changed && (self.has_reader || keep.is_some() || !hears_of_readers);
+        let has_reader = self.has_reader || keep.is_some() || !hears_of_readers;
+        let is_among_writers = self.has_writers_turn() && !has_reader;
         let turn = self.turn.as_mut()?;
-        let end = turn.end(if stalls_reader { times.brief } else { times.long }, is_in_use);
+        let end = turn.end(if is_among_writers { times.long } else { times.brief }, is_in_use || is_kept);
         if now >= end || lacks_mode {
             self.turn = None;
             return None;
@@ -276,6 +282,7 @@ pub struct Holder {
     /// The latest time that the caller has passed.
     now: Instant,
     turns: TurnTimes,
+    waits: Waits,
     level: Level,
     /// The last message, if it was `Carried`: its object, number and blocks.
     carried: Option<((ObjectId, u64), Structures)>,
@@ -311,6 +318,7 @@ impl Holder {
             held_count: 0,
             now: Instant::default(),
             turns: TurnTimes::NONE,
+            waits: Waits::default(),
             level: Level::FIRST,
             carried: None,
             missed: None,
@@ -642,7 +650,7 @@ impl Holder {
                 }
                 let has_turn = e.owed || matches!(object, ObjectId::Inode(_)) && !e.is_prefetched;
                 let awaited = self.now.since(e.asked_at);
-                e.turn = has_turn.then(|| Box::new(Turn::begin(self.now, self.turns, awaited)));
+                e.turn = has_turn.then(|| Box::new(Turn::begin(self.now, self.turns, awaited, asked == Some(Mode::Exclusive))));
                 match object {
                     ObjectId::Region(mirror, region) => {
                         // Inodes that this node wants or holds must not be allocated either.
@@ -836,9 +844,21 @@ impl Holder {
 
     /// Advances one object as far as possible.
     fn poll(&mut self, object: ObjectId, out: &mut Out) {
+        self.advance(object, out);
+        let is_awaited = self.objects.get(&object).is_some_and(|e| !e.queue.is_empty());
+        for kept in self.waits.set(object, is_awaited) {
+            if let Some(turn) = self.objects.get_mut(&kept).and_then(|e| e.turn.as_mut()) {
+                turn.resume(self.now);
+                self.poll(kept, out);
+            }
+        }
+    }
+
+    fn advance(&mut self, object: ObjectId, out: &mut Out) {
         let Some(e) = self.objects.get_mut(&object) else { return };
         let is_sharing = self.level >= Level::SHARING;
-        out.events.extend(e.advance_turn(self.now, self.turns, is_sharing).map(|until| Event::Turn { object, until }));
+        let is_kept = e.has_writers_turn() && e.revoke.is_some() && self.waits.keeps(object);
+        out.events.extend(e.advance_turn(self.now, self.turns, is_sharing, is_kept).map(|until| Event::Turn { object, until }));
         let mut ask = None;
         if self.zombies == 0 {
             if let Some(keep) = e.revoking() {
@@ -860,7 +880,7 @@ impl Holder {
                             e.revoke = None;
                             let (seq, held) = (e.seq, e.held);
                             self.send_release(object, seq, held, Vec::new(), out);
-                            return self.poll(object, out);
+                            return self.advance(object, out);
                         }
                     }
                 }

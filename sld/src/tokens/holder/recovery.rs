@@ -110,6 +110,7 @@ impl Holder {
         self.objects.clear();
         self.reserved.clear();
         self.idle.clear();
+        self.waits = super::Waits::default();
         self.written = Written::default();
         self.held_count = 0;
         // This node cannot know which nodes join while it is away. So it will treat all of them as new.

@@ -112,9 +112,33 @@ fn operations_in_turn(mode: Mode, messages: &[Msg]) -> usize {
 #[test]
 fn busy_turns_end_sooner_for_a_reader() {
     let (revoke, reader) = (Msg::Revoke { object: FILE, seq: 1, keep: None }, Msg::ReaderWaits { object: FILE, seq: 1 });
-    assert_eq!(operations_in_turn(Mode::Shared, std::slice::from_ref(&revoke)), 80);
+    assert_eq!(operations_in_turn(Mode::Shared, std::slice::from_ref(&revoke)), 30);
     assert_eq!(operations_in_turn(Mode::Exclusive, std::slice::from_ref(&revoke)), 80);
-    assert_eq!(operations_in_turn(Mode::Exclusive, &[revoke, reader]), 20);
+    assert_eq!(operations_in_turn(Mode::Exclusive, &[revoke, reader]), 30);
+}
+
+#[test]
+fn writers_keep_turns_for_later_tokens() {
+    let (earlier, later, ms) = (ObjectId::Inode(6), ObjectId::Inode(8), |ms: u64| Instant(ms * 1_000_000));
+    // The columns: the mode of the turn, the awaited token, when that comes, and when the turn ends.
+    let cases = [
+        (Mode::Exclusive, later, Some(ms(2)), Instant(2_200_000)),
+        (Mode::Exclusive, later, None, ms(8)),
+        (Mode::Exclusive, earlier, None, Instant(200_000)),
+        (Mode::Shared, later, None, Instant(200_000)),
+    ];
+    for (mode, object, granted, end) in cases {
+        let (mut holder, mut out) = (after_first_use(mode), Out::default());
+        holder.wait(object, mode, &mut out);
+        holder.receive(MASTER, Msg::Revoke { object: FILE, seq: 1, keep: None }, &mut out);
+        if let Some(now) = granted {
+            holder.pass_time(now);
+            holder.receive(MASTER, Msg::Grant { object, mode, seq: 2, open_elsewhere: false, busy: Vec::new() }, &mut out);
+        }
+        assert_eq!(out.events.last(), Some(&Event::Turn { object: FILE, until: end }));
+        holder.check_turn(FILE, end, &mut out);
+        assert_eq!(out.events.last(), Some(&Event::Revoke { object: FILE, keep: None, generation: 0 }));
+    }
 }
 
 #[test]

@@ -4,7 +4,10 @@
 //!
 //! The length does not follow the time of the last flush. Each rename can add a round trip to that flush, so both would keep growing.
 
+use crate::api::ObjectId;
 use cluster::Instant;
+use std::collections::BTreeSet;
+use std::ops::Bound;
 use std::time::Duration;
 
 /// A turn outlasts a pause of this part of the wait for its grant. The longer the wait, the more a lost turn costs.
@@ -15,9 +18,9 @@ const PAUSE_SHARE: u32 = 8;
 pub struct TurnTimes {
     /// A turn outlasts at least this pause between two operations.
     pub pause: Duration,
-    /// The length of a writer's turn while a reader waits.
+    /// The length of a turn if the holder or a waiter is a reader.
     pub brief: Duration,
-    /// The length of other turns.
+    /// The length of a turn among writers.
     pub long: Duration,
 }
 
@@ -34,7 +37,7 @@ impl TurnTimes {
 
 impl Default for TurnTimes {
     fn default() -> Self {
-        TurnTimes { pause: Duration::from_micros(200), brief: Duration::from_millis(2), long: Duration::from_millis(8) }
+        TurnTimes { pause: Duration::from_micros(200), brief: Duration::from_millis(3), long: Duration::from_millis(8) }
     }
 }
 
@@ -48,15 +51,17 @@ pub(super) struct Turn {
     used: Instant,
     /// Whether an operation has taken longer than a pause.
     has_waited: bool,
+    /// Whether the node has asked for the exclusive token.
+    pub(super) is_for_change: bool,
     /// Whether the shell's timer runs.
     pub(super) has_timer: bool,
 }
 
 impl Turn {
     /// Begins the turn of a grant that the node has `awaited` for this long.
-    pub(super) fn begin(now: Instant, times: TurnTimes, awaited: Duration) -> Turn {
-        let pause = (awaited / PAUSE_SHARE).min(times.brief / 2).max(times.pause);
-        Turn { began: now, pause, used: now, has_waited: false, has_timer: false }
+    pub(super) fn begin(now: Instant, times: TurnTimes, awaited: Duration, is_for_change: bool) -> Turn {
+        let pause = (awaited / PAUSE_SHARE).min(times.brief / 3).max(times.pause);
+        Turn { began: now, pause, used: now, has_waited: false, is_for_change, has_timer: false }
     }
 
     /// Notes the end of an operation. The first slow one does not count, because one read of a slow disk outlasts a turn.
@@ -67,9 +72,47 @@ impl Turn {
         }
     }
 
+    /// Notes the end of a wait for another token, which counts as an operation. The turn may then end before its timer.
+    pub(super) fn resume(&mut self, now: Instant) {
+        self.note_use(now);
+        self.has_timer = false;
+    }
+
     /// When the turn ends, unless another operation comes first.
     pub(super) fn end(&self, length: Duration, is_in_use: bool) -> Instant {
         let latest = self.began + length;
         if is_in_use { latest } else { latest.min(self.used + self.pause) }
+    }
+}
+
+/// The inodes for which operations wait. Such a wait is no pause in a writer's turn on an earlier inode.
+///
+/// The kernel visits both directories of a rename several times. Without this rule, a node would lose each one while it waits for the
+/// other. Only one order counts, so that two nodes never keep what the other awaits.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Waits {
+    awaited: BTreeSet<ObjectId>,
+    /// The inodes whose revokes wait for that reason.
+    kept: BTreeSet<ObjectId>,
+}
+
+impl Waits {
+    /// Notes whether an operation waits for an object. At the end of a wait, returns the inodes that it has kept.
+    pub(super) fn set(&mut self, object: ObjectId, is_awaited: bool) -> BTreeSet<ObjectId> {
+        if is_awaited && matches!(object, ObjectId::Inode(_)) {
+            self.awaited.insert(object);
+        } else if self.awaited.remove(&object) {
+            let later = self.kept.split_off(&object);
+            return std::mem::replace(&mut self.kept, later);
+        }
+        BTreeSet::new()
+    }
+
+    /// Whether a wait keeps this object's turn from pausing.
+    pub(super) fn keeps(&mut self, object: ObjectId) -> bool {
+        let mut later = self.awaited.range((Bound::Excluded(object), Bound::Unbounded));
+        let keeps = matches!(object, ObjectId::Inode(_)) && later.next().is_some();
+        self.kept.extend(keeps.then_some(object));
+        keeps
     }
 }

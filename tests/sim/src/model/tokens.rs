@@ -28,7 +28,7 @@ const OBJECT: ObjectId = ObjectId::Inode(1 << 32 | 1);
 const BLOCK: Extent = Extent { start: BlockNo { mirror: MirrorId(1), index: 2 }, len: 1 };
 /// The links do not depend on time here. Only the timers of the turns advance a holder's clock.
 const NOW: Instant = Instant(0);
-/// A turn outlasts one pause if a reader waits, and otherwise two.
+/// A turn outlasts two pauses among writers, and otherwise one.
 const TURNS: TurnTimes = TurnTimes { pause: PAUSE, brief: PAUSE, long: PAUSE.saturating_mul(2) };
 const PAUSE: Duration = Duration::from_nanos(1);
 

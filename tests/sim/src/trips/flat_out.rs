@@ -166,6 +166,64 @@ fn moves_at_two_depths_never_stall() {
     });
 }
 
+/// A removal keeps its directory while it waits for the file. So a link must not keep the file while it waits for the directory.
+#[test]
+fn links_and_removals_never_stall() {
+    with_kernels(async |_, kernels| {
+        // The token of this file comes before that of the directory.
+        let (dir, file) = ("top/dir", "file");
+        assert!(kernels[0].put(file, 0).await? < kernels[0].make(dir, NewNode::Directory).await?);
+        let calls = Times::default();
+        let step = async |node: usize| {
+            calls.of(kernels[node].link(file, &format!("{dir}/{node}"))).await?;
+            calls.of(kernels[node].unlink(&format!("{dir}/{node}"))).await
+        };
+        on_all(async |node| repeat(async |_| step(node).await).await).await?;
+        calls.assert_no_stall("a link or a removal");
+        Ok(())
+    });
+}
+
+/// Each node delivers a message as to a maildir. It then claims any message, reads it and removes it.
+#[test]
+fn workers_share_a_queue() {
+    with_kernels(async |world, kernels| {
+        for dir in ["top/tmp", "top/new", "top/cur"] {
+            kernels[0].make(dir, NewNode::Directory).await?;
+        }
+        let deliver = async |node: usize, n: usize| {
+            let (kernel, draft) = (&kernels[node], format!("top/tmp/{node}.{n}"));
+            kernel.fs.fsync(kernel.put(&draft, 2048).await?, false).await?;
+            kernel.rename(&draft, &format!("top/new/{node}.{n}")).await
+        };
+        for n in 0..30 {
+            deliver(n % 3, 1000 + n).await?;
+        }
+        let (jobs, rng, candidates) = (Times::default(), RefCell::new(Rng::new(1)), <[RefCell<Vec<String>>; 3]>::default());
+        let take = async |node: usize| loop {
+            if candidates[node].borrow().is_empty() {
+                let mut names = kernels[node].list("top/new").await?;
+                names.sort_by_cached_key(|_| rng.borrow_mut().next_u64());
+                names.truncate(5);
+                candidates[node].replace(names);
+            }
+            let name = candidates[node].borrow_mut().pop().expect("a message");
+            let claimed = format!("top/cur/{name}");
+            match kernels[node].rename(&format!("top/new/{name}"), &claimed).await {
+                Err(fs::FsError::NotFound) => {}
+                renamed => return renamed.and(kernels[node].get(&claimed).await).and(kernels[node].unlink(&claimed).await),
+            }
+        };
+        let before = hand_overs(world, None);
+        let job = async |node, n| jobs.of(async { deliver(node, n).await.and(take(node).await) }).await;
+        on_all(async |node| repeat(async |n| job(node, n).await).await).await?;
+        let each = (hand_overs(world, None) - before) as f64 / jobs.count() as f64;
+        println!("{each:.1} hand-overs for a job, {} jobs a second", jobs.per_second());
+        assert!(each <= 6.0, "{each} hand-overs for a job");
+        Ok(())
+    });
+}
+
 /// As in mdtest, all nodes create files. Each then looks at one neighbour's files, and removes the other's.
 #[test]
 fn writers_share_a_directory_evenly() {
