@@ -7,13 +7,14 @@ here=$(dirname "$(realpath "$0")")
 
 usage() {
     cat <<USAGE
-usage: $0 [--ram] [--delay MS] [--mbit MBIT] [--only PEER,...] [--fio] [--keep] [-- BENCH OPTIONS]
+usage: $0 [--ram] [--disk-size SIZE] [--delay MS] [--mbit MBIT] [--only PEER,...] [--fio] [--keep] [-- BENCH OPTIONS]
        $0 --down
 
 Measures Pulsar and its peers on the same three nodes, with two copies. Needs root.
 Writes speed.svg and speed.json into the current directory. Installs missing Debian packages.
 
   --ram            Put all disks on a tmpfs
+  --disk-size SIZE Give Pulsar sparse disks of this size [default: that of 'dev up']
   --delay MS       Delay the network while bench runs
   --mbit MBIT      Limit each direction of each node's link to this many Mbit/s
   --only PEER,...  Set up only these of moosefs, glusterfs and cephfs
@@ -137,13 +138,17 @@ finish() {
     exit "$1"
 }
 
-kept='' ram='' delay='' mbit='' fio='' keep='' down='' peers=(moosefs glusterfs cephfs) words=$#
+kept='' ram='' delay='' mbit='' fio='' keep='' down='' disks=() peers=(moosefs glusterfs cephfs) words=$#
 while (($#)); do
     case $1 in
         --ram) ram=1 ;;
         --fio) fio=1 ;;
         --keep) keep=1 ;;
         --down) down=1; ((words == 1)) || misuse "--down takes no other options" ;;
+        --disk-size)
+            [ -n "${2:-}" ] || misuse "--disk-size needs a size, such as 200G"
+            disks=(--disk-size "$2")
+            shift ;;
         --delay)
             [[ ${2:-} =~ ^[0-9]+(\.[0-9]+)?$ ]] || misuse "--delay needs a number of milliseconds"
             delay=$2
@@ -204,7 +209,7 @@ provide 'ip ss pgrep' 'iproute2 procps'
 if [ "$fio" ]; then provide 'fio python3' 'fio python3'; fi
 
 began=$SECONDS
-"$PULSAR" dev up --netns --dir "$WORK/fs/pulsar" >/dev/null
+"$PULSAR" dev up --netns "${disks[@]}" --dir "$WORK/fs/pulsar" >/dev/null
 NETNS=$("$PULSAR" dev exec --dir "$WORK/fs/pulsar" 1 -- ip netns identify)
 export NETNS=/run/netns/${NETNS%-n1}
 [ -e "$NETNS-switch" ] || fail "cannot find the network of Pulsar's nodes"
