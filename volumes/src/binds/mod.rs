@@ -1,0 +1,213 @@
+//! Gives volumes to the containers of this node, and takes them back.
+//!
+//! Invariants:
+//! - A container gets a volume only after this node has its tenancy.
+//! - The end of a bind needs no daemon. `heal` releases the tenancy later.
+//!
+//! Excludes: binds that have died (`heal`).
+
+pub(crate) mod mounts;
+mod records;
+
+pub use mounts::is_bind_option;
+pub(crate) use records::{Client, Record, Turn};
+
+use crate::dir::if_there;
+use crate::store::Opened;
+use crate::{Access, Context, Error, Handle, Kind, Result, Volumes};
+use linux::mounts::Mounted;
+use mounts::Flags;
+use serde::{Deserialize, Serialize};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// A request for a directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Bind {
+    /// What it shows.
+    pub handle: Handle,
+    /// The directory on which it is mounted.
+    pub target: PathBuf,
+    /// With whom it shares the volume.
+    pub access: Access,
+    /// Whether it is read-only, whatever its options say.
+    pub is_read_only: bool,
+    /// The group that gets all files of a volume.
+    pub group: Option<u32>,
+    /// Its mount options.
+    pub options: Vec<String>,
+    /// Whether the driver restarts its broken containers.
+    pub restarts: bool,
+    /// Any text of the caller.
+    pub note: String,
+}
+
+impl Bind {
+    /// A shared and writable bind.
+    pub fn new(handle: Handle, target: PathBuf) -> Bind {
+        let (access, options, note) = (Access::Shared, Vec::new(), String::new());
+        Bind { handle, target, access, is_read_only: false, group: None, options, restarts: true, note }
+    }
+
+    fn flags(&self) -> Result<Flags> {
+        Flags::parse(&self.options, self.is_read_only || self.handle.snapshot().is_some())
+    }
+}
+
+pub(crate) fn table() -> Result<Vec<Mounted>> {
+    linux::mounts::all().context(|| "cannot read the table of mounts".into())
+}
+
+/// The path by which the table of mounts knows a target, and the name of its record.
+fn place(client: Client, target: &Path) -> Result<(PathBuf, String)> {
+    if !target.is_absolute() || target.file_name().is_none() {
+        return Err(Error::new(Kind::Invalid, format!("cannot bind a volume on {target:?}; give an absolute path")));
+    }
+    // The kubelet may have removed the directories above.
+    let dir = linux::mounts::mount_point(target).unwrap_or_else(|_| target.into());
+    let key = if client == Client::Mount { &dir } else { target };
+    let user = client.user(key.as_os_str().as_bytes());
+    Ok((dir, user))
+}
+
+impl Record {
+    fn new(client: Client, user: &str, mut bind: Bind, opened: &Opened) -> Result<Record> {
+        if let Some(spec) = &opened.spec {
+            bind.access = bind.access.max(if spec.is_exclusive { Access::Exclusive } else { Access::Shared });
+            bind.restarts &= !spec.never_restarts;
+        }
+        let has_tenancy = bind.handle.snapshot().is_none() && (opened.spec.is_some() || bind.access > Access::Shared);
+        let tenancy = has_tenancy.then(|| opened.dir.ino()).transpose().context(|| format!("cannot open {}", bind.handle))?;
+        let (device, root) = ((opened.mount.device.0, opened.mount.device.1), opened.mount.root.join(bind.handle.path()));
+        Ok(Record { user: user.into(), client, bind, tenancy, device, root, expires: None, boot: linux::boot_id() })
+    }
+
+    /// The same bind through the present mount.
+    pub(crate) fn moved_to(&self, opened: &Opened) -> Record {
+        let Mounted { device, root, .. } = &opened.mount;
+        Record { device: (device.0, device.1), root: root.join(self.bind.handle.path()), ..self.clone() }
+    }
+
+    /// Mounts the bind, in the place of a dead one.
+    pub(crate) fn attach(&self, opened: &Opened) -> Result<()> {
+        let Bind { handle, target, .. } = &self.bind;
+        mounts::attach(&opened.dir, target, self.bind.flags()?).context(|| format!("cannot bind {handle} on {target:?}"))
+    }
+}
+
+impl Volumes {
+    /// Notes a record, and takes its tenancy.
+    fn admit(&self, record: &Record, opened: &Opened) -> Result<()> {
+        let Bind { handle, access, .. } = &record.bind;
+        self.note(record)?;
+        if record.tenancy.is_some() && self.take(handle, opened, &record.user, *access, None)?.is_fenced {
+            let text = format!("another node has used the volume {handle}, and containers from before that still have it here");
+            return Err(Error::new(Kind::InUse, format!("{text}; stop them")));
+        }
+        Ok(())
+    }
+
+    /// Forgets a record whose bind is gone, and releases its tenancy if the daemon can.
+    pub(crate) fn end(&self, record: &Record, _: &Turn<'_>) -> Result<()> {
+        self.forget(&record.user)?;
+        let fs = record.bind.handle.fs();
+        let has_tenancy = || self.daemon.tenancies(fs).is_ok_and(|all| all.iter().any(|own| own.user == record.user));
+        if record.tenancy.is_some() && has_tenancy() {
+            let _ = self.daemon.release(fs, &record.user);
+        }
+        Ok(())
+    }
+
+    /// Binds a directory for a pod. It does nothing if the bind exists.
+    pub fn bind(&self, bind: &Bind) -> Result<()> {
+        let (flags, handle) = (bind.flags()?, &bind.handle);
+        let what = || format!("cannot create {:?}", bind.target);
+        let make = |dir: &Path| std::fs::DirBuilder::new().recursive(true).mode(0o750).create(dir).context(what);
+        let user = place(Client::Kubernetes, &bind.target)?.1;
+        let turn = self.turn(&user)?;
+        bind.target.parent().map_or(Ok(()), make)?;
+        let target = place(Client::Kubernetes, &bind.target)?.0;
+        let is_mounted = mounts::on(&table()?, &target).next().is_some();
+        match self.record(&user)?.filter(|_| is_mounted) {
+            Some(record) if record.bind.handle == *handle => return Ok(()),
+            Some(record) => return Err(Error::new(Kind::Invalid, format!("{target:?} shows {} already", record.bind.handle))),
+            None => {}
+        }
+        let opened = self.open(handle)?;
+        let record = Record::new(Client::Kubernetes, &user, Bind { target, ..bind.clone() }, &opened)?;
+        let bound = self.admit(&record, &opened).and_then(|()| {
+            if let Some(group) = bind.group.filter(|_| opened.spec.is_some() && !flags.is_read_only()) {
+                self.regroup(handle, &opened.dir, group)?;
+            }
+            if !is_mounted {
+                make(&record.bind.target)?;
+            }
+            record.attach(&opened)
+        });
+        if bound.is_err() {
+            self.end(&record, &turn)?;
+        }
+        bound
+    }
+
+    /// Removes the bind of a pod with its directory.
+    pub fn unbind(&self, target: &Path) -> Result<()> {
+        let (dir, user) = place(Client::Kubernetes, target)?;
+        let turn = self.turn(&user)?;
+        mounts::detach(&dir).context(|| format!("cannot unmount {dir:?}"))?;
+        self.record(&user)?.map_or(Ok(()), |record| self.end(&record, &turn))?;
+        if_there(std::fs::remove_dir(&dir)).map(drop).context(|| format!("cannot remove {dir:?}"))
+    }
+
+    /// The binds of the pods on this node.
+    pub fn binds(&self) -> Vec<Bind> {
+        let records = self.records().unwrap_or_default().into_iter();
+        records.filter(|record| record.client == Client::Kubernetes).map(|record| record.bind).collect()
+    }
+
+    /// Lets Docker bind a volume, and returns its path. That path does not exist without the mount.
+    pub(crate) fn lend(&self, handle: &Handle, user: &str, expires: Duration) -> Result<PathBuf> {
+        let (turn, opened) = (self.turn(user)?, self.open(handle)?);
+        let record = Record::new(Client::Docker, user, Bind::new(handle.clone(), PathBuf::new()), &opened)?;
+        // `docker cp` asks again in the name of a container that runs. `heal` may have work with its record.
+        let old = self.record(user)?;
+        let record =
+            Record { expires: Some(expires), ..old.clone().filter(|old| old.tenancy == record.tenancy).unwrap_or(record) };
+        let admitted = self.admit(&record, &opened);
+        if admitted.is_err() && old.is_none() {
+            self.end(&record, &turn)?;
+        }
+        admitted.map(|()| opened.mount.dir.join(handle.path()))
+    }
+
+    /// Mounts a directory for `mount`. Returns false if the target shows it already.
+    pub fn mount_directory(&self, handle: &Handle, target: &Path, options: Vec<String>) -> Result<bool> {
+        let ((target, user), opened) = (place(Client::Mount, target)?, self.open(handle)?);
+        let bind = Bind { options, restarts: false, ..Bind::new(handle.clone(), target) };
+        let record = Record::new(Client::Mount, &user, bind, &opened)?;
+        let there = Vec::from_iter(mounts::on(&table()?, &record.bind.target).cloned());
+        if there.iter().any(|there| there.device == record.device() && there.root == record.root) {
+            return Ok(false);
+        }
+        if !there.is_empty() && self.record(&user)?.is_none_or(|old| old.bind.handle != *handle) {
+            let text = format!("{} is mounted on {:?} already; unmount it first", there[0].name(), record.bind.target);
+            return Err(Error::new(Kind::Invalid, text));
+        }
+        // The driver is another process, and would forget a record without a mount.
+        record.attach(&opened)?;
+        self.note(&record).map(|()| true).inspect_err(|_| drop(mounts::detach(&record.bind.target)))
+    }
+
+    /// Changes the options of such a mount. Returns false if the target has none.
+    pub fn remount_directory(&self, target: &Path, options: Vec<String>) -> Result<bool> {
+        let (target, user) = place(Client::Mount, target)?;
+        let table = table()?;
+        let is_mounted = |record: &Record| mounts::on(&table, &target).any(|there| there.root == record.root);
+        let Some(mut record) = self.record(&user)?.filter(is_mounted) else { return Ok(false) };
+        record.bind.options = options;
+        record.bind.flags()?.change(&target).context(|| format!("cannot remount {target:?}"))?;
+        self.note(&record).map(|()| true)
+    }
+}

@@ -1,0 +1,156 @@
+//! The record of each bind on this node. With these, a new driver continues the work of the last one.
+//!
+//! Invariants:
+//! - A record exists before its tenancy, and until its bind is gone.
+//! - A record of an earlier boot counts as absent.
+
+use super::Bind;
+use crate::dir::if_there;
+use crate::{Context, Error, Kind, Result, Volumes};
+use linux::Device;
+use linux::mounts::Mounted;
+use serde::{Deserialize, Serialize};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// How long a call waits for another thread that works on its bind, and how often it looks.
+const TURN: (u32, Duration) = (100, Duration::from_millis(50));
+
+/// Who has asked for a bind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Client {
+    Kubernetes,
+    /// It binds the path itself.
+    Docker,
+    /// `mount`, for an administrator or for fstab.
+    Mount,
+}
+
+impl Client {
+    pub(crate) const ALL: [Client; 3] = [Client::Kubernetes, Client::Docker, Client::Mount];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Client::Kubernetes => "kubernetes",
+            Client::Docker => "docker",
+            Client::Mount => "mount",
+        }
+    }
+
+    /// The name of a record, which is also the user of its tenancy. The client's own key can be any text, of any length.
+    pub(crate) fn user(self, key: &[u8]) -> String {
+        // FNV-1a, because all versions must get the same number.
+        let step = |hash: u128, byte: &u8| (hash ^ u128::from(*byte)).wrapping_mul((1 << 88) + 0x13b);
+        format!("{}-{:032x}", self.name(), key.iter().fold(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d, step))
+    }
+
+    /// The client of a tenancy's user.
+    pub(crate) fn of(user: &str) -> Option<Client> {
+        Client::ALL.into_iter().find(|client| user.split_once('-').is_some_and(|(name, _)| name == client.name()))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub user: String,
+    pub client: Client,
+    /// Its target is the path in the table of mounts.
+    pub bind: Bind,
+    /// The inode of the directory, if the bind has a tenancy.
+    pub tenancy: Option<u64>,
+    /// The device of the mount that its containers have got.
+    pub device: (u32, u32),
+    /// The directory, as the table of mounts shows it.
+    pub root: PathBuf,
+    /// When the record ends unless a container has the volume, as the time since the boot. Docker forgets some unmounts.
+    pub expires: Option<Duration>,
+    pub boot: String,
+}
+
+impl Record {
+    pub(crate) fn device(&self) -> Device {
+        Device(self.device.0, self.device.1)
+    }
+
+    /// Whether a mount shows the directory, or a part of it.
+    pub(crate) fn is_shown_by(&self, mount: &Mounted) -> bool {
+        mount.device == self.device() && mount.root.starts_with(&self.root)
+    }
+}
+
+/// The right to work on one bind.
+pub(crate) struct Turn<'a>(&'a Volumes, String);
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        self.0.busy.lock().remove(&self.1);
+    }
+}
+
+impl Volumes {
+    pub(crate) fn try_turn(&self, user: &str) -> Option<Turn<'_>> {
+        let is_free = self.busy.lock().insert(user.into());
+        is_free.then(|| Turn(self, user.into()))
+    }
+
+    pub(crate) fn turn(&self, user: &str) -> Result<Turn<'_>> {
+        let attempt = |_| {
+            self.try_turn(user).or_else(|| {
+                std::thread::sleep(TURN.1);
+                None
+            })
+        };
+        (0..TURN.0).find_map(attempt).ok_or_else(|| Error::new(Kind::Busy, "an earlier call still prepares this volume"))
+    }
+
+    fn records_dir(&self) -> PathBuf {
+        self.site.run_dir.join("binds")
+    }
+
+    pub(crate) fn record(&self, user: &str) -> Result<Option<Record>> {
+        let file = self.records_dir().join(user);
+        let bytes = if_there(std::fs::read(&file)).context(|| format!("cannot read {}", file.display()))?;
+        // Only a power failure tears the file.
+        let record = bytes.map(|bytes| serde_json::from_slice::<Record>(&bytes).ok().filter(|own| own.boot == linux::boot_id()));
+        if record == Some(None) {
+            self.forget(user)?;
+        }
+        Ok(record.flatten())
+    }
+
+    fn users(&self) -> Result<Vec<String>> {
+        let (dir, mut users) = (self.records_dir(), Vec::new());
+        let what = || format!("cannot list {}", dir.display());
+        for entry in if_there(std::fs::read_dir(&dir)).context(what)?.into_iter().flatten() {
+            users.extend(entry.context(what)?.file_name().into_string().ok().filter(|name| Client::of(name).is_some()));
+        }
+        Ok(users)
+    }
+
+    /// The client of each record. This reads no file.
+    pub(crate) fn clients(&self) -> Result<Vec<Client>> {
+        Ok(self.users()?.iter().filter_map(|user| Client::of(user)).collect())
+    }
+
+    pub(crate) fn records(&self) -> Result<Vec<Record>> {
+        self.users()?.iter().filter_map(|user| self.record(user).transpose()).collect()
+    }
+
+    pub(crate) fn note(&self, record: &Record) -> Result<()> {
+        let dir = self.records_dir();
+        let write = || {
+            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+            let new = dir.join(format!(".{}", record.user));
+            std::fs::write(&new, serde_json::to_vec(record)?)?;
+            std::fs::rename(new, dir.join(&record.user))
+        };
+        write().context(|| format!("cannot write to {}", dir.display()))
+    }
+
+    pub(crate) fn forget(&self, user: &str) -> Result<()> {
+        let file = self.records_dir().join(user);
+        if_there(std::fs::remove_file(&file)).map(drop).context(|| format!("cannot remove {}", file.display()))
+    }
+}

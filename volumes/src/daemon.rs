@@ -1,0 +1,174 @@
+//! What this crate asks of the node's daemon. The caller can repeat each request.
+
+use crate::Result;
+use linux::Device;
+use linux::mounts::Mounted;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// With whom a tenant shares a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Access {
+    /// With all nodes.
+    Shared,
+    /// With the other users of its node.
+    Exclusive,
+    /// With nobody.
+    Sole,
+}
+
+/// The right of one user on one node to use a directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Tenancy {
+    /// The directory's inode number.
+    pub dir: u64,
+    /// The node's name.
+    pub node: String,
+    /// Whether that is this node.
+    pub is_here: bool,
+    /// The text that the tenant has given.
+    pub user: String,
+    /// With whom it shares the directory.
+    pub access: Access,
+    /// False if another node has taken the directory, and this one's fence stands.
+    pub is_held: bool,
+}
+
+/// The answer to a request for a tenancy.
+#[derive(Clone, Debug, Default)]
+pub struct Grant {
+    /// The tenants that have prevented it. Without any, the user has the tenancy.
+    pub in_the_way: Vec<Tenancy>,
+    /// Whether this node's changes still fail there, because one of its users has lost a tenancy.
+    pub is_fenced: bool,
+}
+
+/// The account of a directory.
+#[derive(Clone, Debug, Default)]
+pub struct Usage {
+    /// The directory's inode number.
+    pub dir: u64,
+    /// Its path from the root, with the first slash.
+    pub path: String,
+    /// The space of its files.
+    pub used_bytes: u64,
+    /// The limit on that space.
+    pub size_bytes: Option<u64>,
+}
+
+/// A snapshot of a file system.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Snapshot {
+    /// Its name.
+    pub name: String,
+    /// Its time, in seconds since 1970.
+    pub taken_s: u64,
+    /// The tags of its holds.
+    pub holds: Vec<String>,
+}
+
+/// A program that a mount refuses after a loss.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Barred {
+    /// A process that still runs.
+    Process {
+        /// Its id.
+        pid: u32,
+        /// Whether the refusals end when it closes the locked file.
+        has_only_lost_lock: bool,
+    },
+    /// A control group that has got a refusal.
+    Group {
+        /// Its path.
+        path: String,
+        /// The time since the refusal.
+        age: Duration,
+    },
+}
+
+/// What no longer works on this node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Broken {
+    /// The barred programs, each with the name of the file system.
+    pub barred: Vec<(String, Barred)>,
+    /// The users whose tenancies are not held, each with the name of the file system.
+    pub fenced: Vec<(String, String)>,
+    /// The mounts that the daemon serves, each with the name of the file system.
+    pub live: Vec<(String, Device)>,
+    /// Whether the daemon has yet to bring some of its mounts back.
+    pub is_restoring: bool,
+}
+
+/// The state of one part of the driver.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PartReport {
+    /// Why it does not work.
+    pub trouble: Option<String>,
+    /// Whether this machine lacks the product.
+    pub is_idle: bool,
+    /// Whether it has binds.
+    pub is_used: bool,
+}
+
+/// The state of this node's driver.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    /// Each part, by its name.
+    pub parts: BTreeMap<String, PartReport>,
+    /// A sentence for each volume whose containers get errors.
+    pub broken: Vec<String>,
+}
+
+/// The daemon of this node.
+pub trait Daemon: Send + Sync {
+    /// A mount of a whole file system that this daemon serves. It mounts one only if there is none.
+    ///
+    /// # Errors
+    /// [`crate::Kind::NotFound`] if the file system does not exist.
+    fn mount(&self, fs: &str) -> Result<Mounted>;
+    /// Creates [`crate::FS_NAME`], unless it exists.
+    fn make_filesystem(&self) -> Result<()>;
+    /// Makes the changes of this node durable.
+    fn flush(&self) -> Result<()>;
+    /// Gives a directory a quota, or changes its limit.
+    fn limit(&self, fs: &str, dir: u64, size_bytes: Option<u64>) -> Result<()>;
+    /// The account of one directory, or of all that have a quota.
+    fn usage(&self, fs: &str, dir: Option<u64>) -> Result<Vec<Usage>>;
+    /// Reads a size such as `10G`, in the way of all commands.
+    fn parse_size(&self, text: &str) -> Result<u64>;
+
+    /// Asks for a tenancy of a directory that has a quota. With `pid`, it also ends with that process.
+    fn take(&self, fs: &str, dir: u64, user: &str, access: Access, pid: Option<u32>) -> Result<Grant>;
+    /// Lifts the fence of a user who has lost a tenancy, and has taken it again.
+    fn lift(&self, fs: &str, dir: u64, user: &str) -> Result<()>;
+    /// Ends the tenancies of a user on this node.
+    fn release(&self, fs: &str, user: &str) -> Result<()>;
+    /// The tenancies of all nodes.
+    fn tenancies(&self, fs: &str) -> Result<Vec<Tenancy>>;
+    /// What no longer works on this node.
+    fn broken(&self) -> Result<Broken>;
+
+    /// The snapshots of a file system, oldest first.
+    fn snapshots(&self, fs: &str) -> Result<Vec<Snapshot>>;
+    /// Takes a snapshot, unless it exists.
+    fn take_snapshot(&self, fs: &str, name: &str) -> Result<()>;
+    /// Deletes a snapshot, if it exists.
+    fn delete_snapshot(&self, fs: &str, name: &str) -> Result<()>;
+    /// Begins or ends the hold of a snapshot.
+    fn hold_snapshot(&self, fs: &str, name: &str, tag: &str, holds: bool) -> Result<()>;
+
+    /// The settings that all nodes share. Only root can read them.
+    fn settings(&self) -> Result<BTreeMap<String, String>>;
+    /// One of them.
+    fn setting(&self, key: &str) -> Result<Option<String>> {
+        Ok(self.settings()?.remove(key))
+    }
+    /// Changes or removes one.
+    fn set_setting(&self, key: &str, value: Option<&str>) -> Result<()>;
+    /// Adds a line to the node's events.
+    fn event(&self, is_bad: bool, text: &str);
+    /// Tells the daemon that the driver runs, and how it fares.
+    fn report(&self, report: &Report);
+}

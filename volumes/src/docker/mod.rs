@@ -1,0 +1,219 @@
+//! Docker's volume plugin: each call is a POST of JSON on a Unix socket.
+//!
+//! Invariants:
+//! - A request has at most [`REQUEST_BYTES_MAX`], and at most [`CALLS_MAX`] run at once.
+//! - A volume that this node has seen stays known while the daemon is down. Docker would otherwise create a local one of its name.
+
+use crate::binds::{Client, Record};
+use crate::heal::{UNUSED_MAX, containers};
+use crate::{Context, Error, FS_NAME, Handle, Kind, Name, Part, Result, Spec, Volumes, clock, socket};
+use nix::sys::socket::{Shutdown, shutdown};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use std::io::{self, Read, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+const REQUEST_BYTES_MAX: usize = 64 << 10;
+const CALLS_MAX: usize = 64;
+/// How long a client may pause within its request.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// The pause before the next attempt to accept a call.
+const RETRY: Duration = Duration::from_millis(50);
+
+struct Plugin {
+    volumes: Arc<Volumes>,
+    listener: UnixListener,
+    inode: u64,
+    is_stopped: AtomicBool,
+    /// Held while a thread writes the names of the volumes.
+    noting: Mutex<()>,
+}
+
+struct Running(Arc<Plugin>);
+
+pub(crate) fn start(volumes: &Arc<Volumes>, _: &str) -> Result<Box<dyn Part>> {
+    let socket = &volumes.site.docker_socket;
+    let listener = socket::listen(socket)?;
+    let inode = socket.metadata().context(|| format!("cannot listen on {}", socket.display()))?.ino();
+    let plugin = Arc::new(Plugin { volumes: volumes.clone(), listener, inode, is_stopped: false.into(), noting: Mutex::new(()) });
+    let running = Running(plugin.clone());
+    std::thread::Builder::new().spawn(move || plugin.accept()).context(|| "cannot start a thread".into())?;
+    Ok(Box::new(running))
+}
+
+impl Part for Running {
+    fn trouble(&self) -> Option<String> {
+        None
+    }
+
+    /// Some versions of Docker's unit remove the directory of the socket when they stop.
+    fn must_start_again(&self) -> bool {
+        !self.0.volumes.site.docker_socket.metadata().is_ok_and(|socket| socket.ino() == self.0.inode)
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.is_stopped.store(true, Ordering::Relaxed);
+        let _ = shutdown(self.0.listener.as_raw_fd(), Shutdown::Both);
+        let _ = std::fs::remove_file(&self.0.volumes.site.docker_socket);
+    }
+}
+
+fn invalid(text: impl Into<String>) -> Error {
+    Error::new(Kind::Invalid, text)
+}
+
+/// Reads a request. Returns its path and its body.
+fn read_request(stream: &mut dyn Read) -> Result<(String, Value)> {
+    let (mut bytes, mut piece) = (Vec::new(), [0; 4096]);
+    loop {
+        let mut headers = [httparse::EMPTY_HEADER; 32];
+        let mut request = httparse::Request::new(&mut headers);
+        if let httparse::Status::Complete(start) = request.parse(&bytes).map_err(|e| invalid(format!("this is no HTTP: {e}")))? {
+            let header = |name: &str| request.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name));
+            let length = header("content-length").map_or(Some(0), |own| str::from_utf8(own.value).ok()?.parse().ok());
+            let length = length.filter(|length| *length <= REQUEST_BYTES_MAX && header("transfer-encoding").is_none());
+            let length: usize = length.ok_or_else(|| invalid("the request is too long, or lacks its length"))?;
+            if let Some(body) = bytes.get(start..start + length).map(<[u8]>::trim_ascii) {
+                let body = if body.is_empty() { Ok(Value::Null) } else { serde_json::from_slice(body) };
+                let body = body.map_err(|error| invalid(format!("the request is no JSON: {error}")))?;
+                return Ok((request.path.unwrap_or_default().into(), body));
+            }
+        } else if bytes.len() > REQUEST_BYTES_MAX {
+            return Err(invalid("the request is too long"));
+        }
+        match stream.read(&mut piece).context(|| "cannot read the request".into())? {
+            0 => return Err(invalid("the request has no end")),
+            count => bytes.extend_from_slice(&piece[..count]),
+        }
+    }
+}
+
+impl Plugin {
+    fn accept(self: Arc<Self>) {
+        while !self.is_stopped.load(Ordering::Relaxed) {
+            // Each call has a reference.
+            let stream = (Arc::strong_count(&self) < CALLS_MAX + 2).then(|| self.listener.accept().ok()).flatten();
+            let this = self.clone();
+            if stream.is_none_or(|(stream, _)| std::thread::Builder::new().spawn(move || this.converse(stream)).is_err()) {
+                std::thread::sleep(RETRY);
+            }
+        }
+    }
+
+    fn converse(&self, mut stream: UnixStream) -> io::Result<()> {
+        stream.set_read_timeout(Some(SILENCE_MAX))?;
+        stream.set_write_timeout(Some(SILENCE_MAX))?;
+        let (status, answer) = match read_request(&mut stream).and_then(|(path, body)| self.answer(&path, &body)) {
+            Ok(answer) => ("200 OK", answer.to_string()),
+            Err(error) => ("500 Internal Server Error", json!({ "Err": error.message }).to_string()),
+        };
+        let head = "Content-Type: application/vnd.docker.plugins.v1.2+json\r\nConnection: close";
+        stream.write_all(format!("HTTP/1.1 {status}\r\n{head}\r\nContent-Length: {}\r\n\r\n{answer}", answer.len()).as_bytes())
+    }
+
+    fn answer(&self, path: &str, body: &Value) -> Result<Value> {
+        let name = || Name::new(FS_NAME, body["Name"].as_str().unwrap_or_default());
+        let user = |name: &Name| Client::Docker.user(format!("{name}/{}", body["ID"].as_str().unwrap_or_default()).as_bytes());
+        match path {
+            "/Plugin.Activate" => return Ok(json!({ "Implements": ["VolumeDriver"] })),
+            "/VolumeDriver.Capabilities" => return Ok(json!({ "Capabilities": { "Scope": "global" } })),
+            "/VolumeDriver.List" => {
+                return Ok(json!({ "Volumes": Vec::from_iter(self.names()?.iter().map(|name| json!({ "Name": name }))) }));
+            }
+            "/VolumeDriver.Get" => return self.describe(&name()?),
+            "/VolumeDriver.Path" => return Ok(json!({ "Mountpoint": self.volumes.path(&Handle::Volume(name()?))? })),
+            "/VolumeDriver.Mount" => {
+                let name = name()?;
+                let path = self.volumes.lend(&Handle::Volume(name.clone()), &user(&name), clock::now() + UNUSED_MAX)?;
+                return Ok(json!({ "Mountpoint": path }));
+            }
+            "/VolumeDriver.Unmount" => name().and_then(|name| self.take_back(&name, Some(&user(&name))))?,
+            "/VolumeDriver.Create" => self.create(&name()?, &body["Opts"])?,
+            "/VolumeDriver.Remove" => self.remove(&name()?)?,
+            _ => return Err(invalid(format!("this plugin has no call {path:?}"))),
+        }
+        Ok(json!({}))
+    }
+
+    /// The names of the volumes. While the daemon is down, these are the ones that this node has seen last.
+    fn names(&self) -> Result<Vec<String>> {
+        let file = self.volumes.site.run_dir.join("docker-names");
+        let listed = self.volumes.names(FS_NAME).map(|names| String::from_iter(names.iter().map(|name| format!("{name}\n"))));
+        let _one = self.noting.lock();
+        let known = std::fs::read_to_string(&file).ok();
+        if let Some(listed) = listed.as_ref().ok().filter(|listed| known.as_ref() != Some(listed)) {
+            let new = file.with_extension("new");
+            let _ = std::fs::write(&new, listed).and_then(|()| std::fs::rename(new, &file));
+        }
+        Ok(listed.or_else(|error| known.ok_or(error))?.lines().map(String::from).collect())
+    }
+
+    fn describe(&self, name: &Name) -> Result<Value> {
+        let is_known = self.names()?.iter().any(|known| known == name.name());
+        match self.volumes.path(&Handle::Volume(name.clone())) {
+            Ok(path) => Ok(json!({ "Volume": { "Name": name.name(), "Mountpoint": path } })),
+            Err(error) if is_known && error.kind != Kind::NotFound => Ok(json!({ "Volume": { "Name": name.name() } })),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn create(&self, name: &Name, options: &Value) -> Result<()> {
+        let (mut spec, mut from) = (Spec { owner: Client::Docker.name().into(), ..Spec::default() }, None::<Handle>);
+        for (key, value) in options.as_object().into_iter().flatten() {
+            let value = value.as_str().ok_or_else(|| invalid(format!("the option {key:?} is no text")))?;
+            let flag = || value.parse::<bool>().map_err(|_| invalid(format!("the option {key} is true or false, not {value:?}")));
+            match &**key {
+                "size" => spec.size_bytes = Some(self.volumes.daemon.parse_size(value)?),
+                "exclusive" => spec.is_exclusive = flag()?,
+                "restart" => spec.never_restarts = !flag()?,
+                "from" => from = Some(value.parse()?),
+                _ => return Err(invalid(format!("a volume has no option {key:?}; it has size, exclusive, restart and from"))),
+            }
+        }
+        // The nodes of a swarm all create the same volume. But a database must not take a shared one for its own.
+        if !self.volumes.create(name, &spec, from.as_ref())? && spec.is_exclusive && !self.volumes.spec(name)?.is_exclusive {
+            return Err(invalid(format!("the volume {name} exists already, and is not exclusive")));
+        }
+        self.names().map(drop)
+    }
+
+    fn remove(&self, name: &Name) -> Result<()> {
+        if let Ok(Spec { kubernetes: Some(_), owner, .. }) = self.volumes.spec(name) {
+            return Err(invalid(format!("the volume {name} belongs to the claim {owner:?} of Kubernetes")));
+        }
+        // Docker asks only if none of its containers has the volume.
+        self.take_back(name, None)?;
+        self.volumes.remove(name)?;
+        self.names().map(drop)
+    }
+
+    /// Ends one record of a volume, or all. `docker cp` unmounts in the name of a container that still runs. So the last record
+    /// stays until no container has the volume.
+    fn take_back(&self, name: &Name, user: Option<&str>) -> Result<()> {
+        let handle = Handle::Volume(name.clone());
+        let mut records = self.volumes.records()?;
+        records.retain(|record| record.client == Client::Docker && record.bind.handle == handle);
+        let containers = if records.is_empty() { Vec::new() } else { containers::find(&records)? };
+        for record in records.iter().filter(|record| user.is_none_or(|user| user == record.user)) {
+            let turn = self.volumes.turn(&record.user)?;
+            let users = containers.iter().filter(|container| container.uses(record)).count();
+            let is_wanted = |other: &&Record| other.user != record.user && other.expires != Some(Duration::ZERO);
+            if users > records.iter().filter(is_wanted).count() || users > 0 && user.is_none() {
+                self.volumes.note(&Record { expires: Some(Duration::ZERO), ..record.clone() })?;
+            } else {
+                self.volumes.end(record, &turn)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

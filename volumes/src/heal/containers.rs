@@ -1,0 +1,140 @@
+//! Finds the containers of this machine with their mounts, and kills them. It works for every runtime that puts a container's id into
+//! its control group.
+//!
+//! Invariant: the search reads only `/proc`, so no dead or frozen mount delays it.
+
+use crate::binds::Record;
+use crate::{Context, Result};
+use linux::mounts::{self, Mounted};
+use linux::procfs::{self, Stat};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The kubelet's directory with the binds of parts of volumes.
+pub(super) const SUBPATHS: &str = "volume-subpaths";
+/// A monitor that mounts the machine's root has copies of the binds in these directories. It does not use their volumes.
+const KUBELET_DIRS: [&str; 2] = ["kubernetes.io~csi", SUBPATHS];
+/// The unit of the times in `/proc`.
+const TICK: Duration = Duration::from_millis(10);
+
+#[derive(Clone, Debug)]
+pub(crate) struct Container {
+    pub id: String,
+    pub processes: Vec<u32>,
+    namespace: PathBuf,
+    pub mounts: Vec<Mounted>,
+}
+
+/// The id of the innermost container in the path of a control group.
+pub(super) fn id_in(group: &str) -> Option<&str> {
+    group
+        .rsplit(|letter: char| !letter.is_ascii_alphanumeric())
+        .find(|word| word.len() == 64 && word.bytes().all(|digit| digit.is_ascii_hexdigit()))
+}
+
+fn id_of(pid: u32) -> Option<String> {
+    String::from_utf8_lossy(&procfs::read(pid, "cgroup")?).lines().find_map(id_in).map(String::from)
+}
+
+/// The containers that have a mount on one of the records' devices.
+pub(crate) fn find(records: &[Record]) -> Result<Vec<Container>> {
+    let all = procfs::processes().ok_or(std::io::ErrorKind::NotFound).context(|| "cannot list the processes".into())?;
+    let (own, mut namespaces) = (std::process::id(), BTreeMap::<PathBuf, Vec<u32>>::new());
+    for pid in all {
+        if let Some(namespace) = procfs::link(pid, "ns/mnt") {
+            namespaces.entry(namespace).or_default().push(pid);
+        }
+    }
+    procfs::link(own, "ns/mnt").and_then(|own| namespaces.remove(&own));
+    // The whole machine may be a container.
+    let (own_id, mut found) = (id_of(own), Vec::new());
+    for (namespace, processes) in namespaces {
+        let mounts = processes.iter().find_map(|pid| mounts::of(pid).ok()).unwrap_or_default();
+        if !mounts.iter().any(|mount| records.iter().any(|record| record.device() == mount.device)) {
+            continue;
+        }
+        let mut by_id = BTreeMap::<String, Vec<u32>>::new();
+        for (id, pid) in processes.into_iter().filter_map(|pid| Some((id_of(pid)?, pid))) {
+            by_id.entry(id).or_default().push(pid);
+        }
+        let inner = by_id.into_iter().filter(|(id, _)| Some(id) != own_id.as_ref());
+        found.extend(inner.map(|(id, processes)| Container {
+            id,
+            processes,
+            namespace: namespace.clone(),
+            mounts: mounts.clone(),
+        }));
+    }
+    Ok(found)
+}
+
+impl Container {
+    /// The mount through which it uses the directory of a record.
+    pub(crate) fn mount_of(&self, record: &Record) -> Option<&Mounted> {
+        let is_copy = |mount: &Mounted| mount.dir.iter().any(|step| KUBELET_DIRS.iter().any(|name| step == *name));
+        self.mounts.iter().find(|mount| record.is_shown_by(mount) && !is_copy(mount))
+    }
+
+    pub(crate) fn uses(&self, record: &Record) -> bool {
+        self.mount_of(record).is_some()
+    }
+
+    /// Whether it belongs to the pod of a target. The kubelet gives each container files from `pods/UID`.
+    pub(super) fn is_in_pod_of(&self, target: &Path) -> bool {
+        let uid =
+            target.ancestors().find(|dir| dir.parent().is_some_and(|above| above.ends_with("pods"))).and_then(Path::file_name);
+        self.mounts.iter().any(|mount| mount.root.iter().any(|step| Some(step) == uid))
+    }
+
+    /// The path of one of its mounts, for this process.
+    pub(super) fn path_of(&self, mount: &Mounted) -> PathBuf {
+        Path::new(&format!("/proc/{}/root", self.processes[0])).join(mount.dir.strip_prefix("/").unwrap_or(&mount.dir))
+    }
+
+    /// Whether it ran at this time since the boot. Docker keeps the id when it starts a container again.
+    pub(super) fn ran_at(&self, time: Duration) -> bool {
+        self.processes
+            .iter()
+            .filter_map(|pid| Stat::of(*pid))
+            .any(|stat| u128::from(stat.started) <= time.as_nanos() / TICK.as_nanos())
+    }
+
+    /// The processes that are left. One that has ended has no namespace any more, and another may have its id.
+    fn left(&self) -> impl Iterator<Item = &u32> {
+        self.processes.iter().filter(|pid| procfs::link(**pid, "ns/mnt").is_some_and(|namespace| namespace == self.namespace))
+    }
+
+    /// The runtime then starts it again, if its policy says so.
+    pub(super) fn kill(&self) {
+        self.left().for_each(|pid| _ = kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL));
+    }
+
+    pub(super) fn is_gone(&self) -> bool {
+        self.left().next().is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn control_groups_name_their_container() {
+        let [id, outer] = ["0123456789abcdef", "aaaaaaaaaaaaaaaa"].map(|digits| digits.repeat(4));
+        for group in ["/system.slice/docker-ID.scope", "/docker/OUTER/k8s.io/ID", "/kubepods.slice/cri-containerd-ID.scope/a"] {
+            assert_eq!(id_in(&format!("0::{}", group.replace("ID", &id).replace("OUTER", &outer))), Some(&*id));
+        }
+        assert_eq!(id_in("0::/system.slice/docker.service"), None);
+    }
+
+    #[test]
+    fn a_container_shows_its_pod() {
+        let mounts = vec![Mounted::parse(b"2 1 8:1 /kubelet/pods/u1/etc-hosts /etc/hosts rw - ext4 d rw").unwrap()];
+        let container = Container { id: String::new(), processes: Vec::new(), namespace: PathBuf::new(), mounts };
+        let targets = ["/k/pods/u1/volumes/v/mount", "/k/pods/u2/volumes/v/mount", "/k/mount"];
+        assert_eq!(targets.map(|target| container.is_in_pod_of(Path::new(target))), [true, false, false]);
+    }
+}

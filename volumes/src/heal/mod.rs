@@ -1,0 +1,243 @@
+//! Mends the binds of this node, and restarts the containers that cannot recover by themselves.
+//!
+//! | what is broken | remedy |
+//! |---|---|
+//! | the mount, after a stop of the daemon | bind again, and then kill the containers that have the dead one |
+//! | the tenancy, because another node has taken the volume | take it again, kill the containers, and then lift the fence |
+//! | a program, which a loss has barred | kill its container |
+//!
+//! Invariants:
+//! - A fence is lifted only after all containers that have run behind it are gone.
+//! - A record names its dead mount until the containers with that mount are killed. So a crash leaves none behind.
+//! - A target that somebody has unmounted is never bound again. `rm -r` may be about to remove it.
+
+pub(crate) mod containers;
+
+use crate::binds::{self, Client, Record, Turn, mounts};
+use crate::store::in_use;
+use crate::{Barred, Bind, Broken, Context, Error, Kind, Result, Volumes, clock};
+use containers::{Container, SUBPATHS};
+use linux::mounts::Mounted;
+use rustix::fs::statfs;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How long a record of Docker lasts without a container. The start of a container can copy files into the volume first.
+pub(crate) const UNUSED_MAX: Duration = Duration::from_secs(600);
+/// How often a round looks for killed containers to end, and the pause before each look.
+const END: (u32, Duration) = (50, Duration::from_millis(100));
+
+/// One look at all binds.
+pub(crate) struct Round<'a> {
+    volumes: &'a Volumes,
+    broken: &'a Broken,
+    table: Vec<Mounted>,
+    records: Vec<Record>,
+    /// Hears of each killed container, with the bind of its pod.
+    tell: &'a dyn Fn(&Bind, &str),
+    killed: BTreeSet<String>,
+    troubles: BTreeSet<String>,
+}
+
+impl<'a> Round<'a> {
+    /// Mends what it can. Returns a sentence for each volume that stays broken.
+    pub(crate) fn run(volumes: &'a Volumes, broken: &'a Broken, tell: &'a dyn Fn(&Bind, &str)) -> Result<Vec<String>> {
+        // A record that is newer than the table would seem to have lost its mount.
+        let (records, table) = (volumes.records()?, binds::table()?);
+        let mut round = Round { volumes, broken, table, records, tell, killed: BTreeSet::new(), troubles: BTreeSet::new() };
+        round.end_unused()?;
+        round.release_unused();
+        if !broken.is_restoring {
+            round.regain();
+            round.bind_again()?;
+            round.kill_barred()?;
+        }
+        Ok(round.troubles.into_iter().collect())
+    }
+
+    /// The turn for a record that has not changed since the round began.
+    fn turn(&self, record: &Record) -> Option<Turn<'a>> {
+        let volumes = self.volumes;
+        volumes.try_turn(&record.user).filter(|_| volumes.record(&record.user).is_ok_and(|now| now.as_ref() == Some(record)))
+    }
+
+    fn complain(&mut self, record: &Record, error: &Error) {
+        self.troubles.insert(format!("the users of {} get errors: {error}", record.bind.handle));
+    }
+
+    fn end_unused(&mut self) -> Result<()> {
+        let now = clock::now();
+        let is_suspect = |record: &&Record| match record.expires {
+            Some(expires) => expires <= now,
+            None => mounts::on(&self.table, &record.bind.target).next().is_none(),
+        };
+        let suspects = Vec::from_iter(self.records.iter().filter(is_suspect).cloned());
+        let containers = if suspects.is_empty() { Vec::new() } else { containers::find(&suspects)? };
+        for record in suspects {
+            let Some(turn) = self.turn(&record) else { continue };
+            if record.client != Client::Mount && containers.iter().any(|container| container.uses(&record)) {
+                // Zero marks a record that Docker has given up, and that only waits for its container.
+                if record.expires.is_some_and(|expires| !expires.is_zero()) {
+                    self.volumes.note(&Record { expires: Some(now + UNUSED_MAX), ..record })?;
+                }
+            } else if record.expires.is_some() || mounts::on(&binds::table()?, &record.bind.target).next().is_none() {
+                self.volumes.end(&record, &turn)?;
+            }
+        }
+        self.records = self.volumes.records()?;
+        Ok(())
+    }
+
+    /// Releases the tenancies whose binds have ended while the daemon could not.
+    fn release_unused(&self) {
+        let Volumes { daemon, .. } = self.volumes;
+        for fs in
+            BTreeSet::from_iter(self.broken.live.iter().map(|(fs, _)| fs).chain(self.broken.fenced.iter().map(|(fs, _)| fs)))
+        {
+            let all = daemon.tenancies(fs).unwrap_or_default();
+            for tenancy in all.iter().filter(|tenancy| tenancy.is_here && Client::of(&tenancy.user).is_some()) {
+                if self.records.iter().all(|record| record.user != tenancy.user)
+                    && let Some(_turn) = self.volumes.try_turn(&tenancy.user)
+                    && self.volumes.record(&tenancy.user) == Ok(None)
+                {
+                    let _ = daemon.release(fs, &tenancy.user);
+                }
+            }
+        }
+    }
+
+    /// Whether all binds of a container's volumes allow its restart.
+    fn may_restart(&self, container: &Container) -> bool {
+        let used = Vec::from_iter(self.records.iter().filter(|own| own.client != Client::Mount && container.uses(own)));
+        !used.is_empty() && used.iter().all(|record| record.bind.restarts)
+    }
+
+    fn kill(&mut self, container: &Container, record: &Record, why: &str) {
+        container.kill();
+        if self.killed.insert(container.id.clone()) {
+            let text = format!("killed the container {:.12} with the volume {}, because {why}", container.id, record.bind.handle);
+            self.volumes.daemon.event(true, &text);
+            let is_own = |own: &&Record| container.uses(own) && container.is_in_pod_of(&own.bind.target);
+            self.records.iter().find(is_own).into_iter().for_each(|own| (self.tell)(&own.bind, why));
+        }
+    }
+
+    fn regain(&mut self) {
+        let is_fenced = |record: &&Record| self.broken.fenced.iter().any(|(_, user)| *user == record.user);
+        for record in Vec::from_iter(self.records.iter().filter(is_fenced).cloned()) {
+            let (Some(_turn), Some(dir)) = (self.turn(&record), record.tenancy) else { continue };
+            if let Err(error) = self.regain_one(&record, dir) {
+                self.complain(&record, &error);
+            }
+        }
+    }
+
+    fn regain_one(&mut self, record: &Record, dir: u64) -> Result<()> {
+        let (daemon, Bind { handle, access, .. }) = (&self.volumes.daemon, &record.bind);
+        let users =
+            || Ok(Vec::from_iter(containers::find(std::slice::from_ref(record))?.into_iter().filter(|own| own.uses(record))));
+        if !users()?.iter().all(|container| self.may_restart(container)) {
+            return Err(Error::new(Kind::InUse, "another node has used the volume; stop its containers here"));
+        }
+        if self.volumes.open(handle)?.dir.ino().ok() != Some(dir) {
+            return Err(Error::new(Kind::NotFound, "another node has replaced the volume; stop its containers here"));
+        }
+        let grant = daemon.take(handle.fs(), dir, &record.user, *access, None)?;
+        if !grant.in_the_way.is_empty() {
+            return Err(in_use(handle, &grant.in_the_way));
+        }
+        // A container that starts from now on sees all that the other node has written.
+        let users = users()?;
+        users.iter().for_each(|container| self.kill(container, record, "another node has used the volume meanwhile"));
+        for _ in 0..END.0 {
+            if users.iter().all(Container::is_gone) {
+                return daemon.lift(handle.fs(), dir, &record.user);
+            }
+            std::thread::sleep(END.1);
+        }
+        Err(Error::new(Kind::Busy, "a container survives SIGKILL"))
+    }
+
+    fn bind_again(&mut self) -> Result<()> {
+        let is_live = |record: &&Record| self.broken.live.iter().any(|(_, device)| *device == record.device());
+        let mut dead = Vec::from_iter(self.records.iter().filter(|record| !is_live(record)).cloned());
+        if dead.is_empty() {
+            return Ok(());
+        }
+        let containers = containers::find(&dead)?;
+        // A mount that the daemon has continued since its answer must not cost a restart.
+        dead.retain(|record| {
+            let own = self.table.iter().find(|mount| mount.dir == record.bind.target && record.is_shown_by(mount));
+            let inner = || containers.iter().find_map(|container| Some(container.path_of(container.mount_of(record)?)));
+            let is_covered = |own: &&Mounted| self.table.iter().any(|above| above.ids.1 == own.ids.0 && above.dir == own.dir);
+            own.filter(|own| !is_covered(own)).map(|own| own.dir.clone()).or_else(inner).is_none_or(|path| statfs(&path).is_err())
+        });
+        let mut moved = Vec::new();
+        for record in dead {
+            let Some(turn) = self.turn(&record) else { continue };
+            match self.bind_one(&record) {
+                Ok(new) => moved.push((record, new, turn)),
+                Err(error) => self.complain(&record, &error),
+            }
+        }
+        for (old, new, _turn) in moved {
+            let mut is_done = true;
+            for container in containers.iter().filter(|container| container.uses(&old)) {
+                if self.may_restart(container) {
+                    self.kill(container, &old, "its mount has ended with pulsard");
+                } else if old.client != Client::Mount {
+                    self.complain(&old, &Error::new(Kind::Failed, "their mount has ended with pulsard; restart them"));
+                    is_done = false;
+                }
+            }
+            if is_done {
+                self.volumes.note(&new)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the dead mounts of a record on this machine. Returns its next state.
+    fn bind_one(&self, record: &Record) -> Result<Record> {
+        let opened = self.volumes.open(&record.bind.handle)?;
+        if record.tenancy.is_some_and(|dir| opened.dir.ino().ok() != Some(dir)) {
+            return Err(Error::new(Kind::NotFound, "another node has replaced the volume; stop its containers here"));
+        }
+        let (new, table) = (record.moved_to(&opened), binds::table()?);
+        let top = linux::mounts::visible(Vec::from_iter(mounts::on(&table, &record.bind.target).cloned()), &record.bind.target);
+        if top.is_some_and(|top| top.device != new.device()) {
+            new.attach(&opened)?;
+        }
+        // The kubelet binds these again when it starts the container, but fails at a dead one.
+        let is_part = |mount: &&Mounted| record.is_shown_by(mount) && mount.dir.iter().any(|step| step == SUBPATHS);
+        for part in table.iter().filter(is_part).filter(|_| new.device != record.device) {
+            mounts::detach(&part.dir).context(|| format!("cannot unmount {:?}", part.dir))?;
+        }
+        Ok(new)
+    }
+
+    fn kill_barred(&mut self) -> Result<()> {
+        let (now, broken) = (clock::now(), self.broken);
+        let is_struck = |record: &&Record| broken.barred.iter().any(|(fs, _)| fs == record.bind.handle.fs());
+        // A restart does not help behind a fence.
+        let is_fenced = |record: &Record| broken.fenced.iter().any(|(_, user)| *user == record.user);
+        let struck = Vec::from_iter(self.records.iter().filter(is_struck).filter(|own| own.client != Client::Mount).cloned());
+        for container in if struck.is_empty() { Vec::new() } else { containers::find(&struck)? } {
+            let is_meant = |barred: &Barred| match barred {
+                Barred::Process { pid, .. } => container.processes.contains(pid),
+                Barred::Group { path, age } => {
+                    containers::id_in(path) == Some(&container.id) && container.ran_at(now.saturating_sub(*age))
+                }
+            };
+            let is_barred = |record: &&Record| {
+                container.uses(record) && broken.barred.iter().any(|(fs, own)| fs == record.bind.handle.fs() && is_meant(own))
+            };
+            match struck.iter().find(is_barred).filter(|record| !is_fenced(record)) {
+                Some(record) if self.may_restart(&container) => self.kill(&container, record, "it has lost data or a lock"),
+                Some(record) => self.complain(record, &Error::new(Kind::Failed, "they have lost data or a lock; restart them")),
+                None => {}
+            }
+        }
+        Ok(())
+    }
+}

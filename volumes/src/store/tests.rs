@@ -1,0 +1,198 @@
+use super::*;
+use crate::testing::{Fake, crash_after};
+use std::fs::{self, FileTimes};
+use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+const SIZE: Option<u64> = Some(8 << 20);
+
+fn name(text: &str) -> Name {
+    text.parse().unwrap()
+}
+
+fn handle(text: &str) -> Handle {
+    text.parse().unwrap()
+}
+
+fn sized() -> Spec {
+    Spec { size_bytes: SIZE, ..Spec::default() }
+}
+
+/// Creates a volume with a few files, and returns its path.
+fn filled(volumes: &Volumes, text: &str) -> PathBuf {
+    assert!(volumes.create(&name(text), &sized(), None).unwrap());
+    let data = volumes.path(&handle(text)).unwrap();
+    fs::create_dir(data.join("dir")).and_then(|()| fs::write(data.join("dir/file"), "text")).unwrap();
+    data
+}
+
+/// Lets a crashed process end, and a minute pass. Returns the names that remain after the next `tidy`.
+fn remains(fake: &Fake) -> Vec<String> {
+    fake.state().tenancies.retain(|(.., ends)| !ends);
+    let entries = || fs::read_dir(fake.dir(FS_NAME).join(TOP)).into_iter().flatten().flatten();
+    for entry in entries() {
+        File::open(entry.path()).unwrap().set_times(FileTimes::new().set_modified(UNIX_EPOCH)).unwrap();
+    }
+    fake.node("n2").tidy(FS_NAME).unwrap();
+    assert!(fake.state().snapshots.values().all(Vec::is_empty), "a snapshot is left");
+    let names = BTreeSet::from_iter(entries().map(|entry| entry.file_name().into_string().unwrap()));
+    names.into_iter().filter(|name| name != ".tidy").collect()
+}
+
+fn limit_of(fake: &Fake, data: &Path) -> Option<u64> {
+    fake.state().limits[&(FS_NAME.into(), data.metadata().unwrap().ino())]
+}
+
+#[test]
+fn a_creation_survives_each_crash() {
+    for from in [None, Some(handle("old"))] {
+        for steps in 0.. {
+            let fake = Fake::new();
+            let volumes = fake.node("n1");
+            from.iter().for_each(|_| _ = filled(&volumes, "old"));
+            let is_whole = || {
+                let data = volumes.path(&handle("new")).unwrap();
+                limit_of(&fake, &data) == SIZE && fs::read(data.join("dir/file")).ok() == from.as_ref().map(|_| b"text".into())
+            };
+            let has_crashed = crash_after(steps, || _ = volumes.create(&name("new"), &sized(), from.as_ref()).unwrap());
+            assert!(!volumes.exists(&handle("new")).unwrap() || is_whole(), "step {steps}");
+            volumes.create(&name("new"), &sized(), from.as_ref()).unwrap();
+            assert_eq!((is_whole(), remains(&fake).len()), (true, 1 + from.iter().count()), "step {steps}");
+            if !has_crashed {
+                assert!(steps > 8);
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn a_removal_survives_each_crash() {
+    for steps in 0.. {
+        let fake = Fake::new();
+        let volumes = fake.node("n1");
+        let [gone, kept] = ["gone", "kept"].map(|name| filled(&volumes, name).join("dir/file"));
+        let has_crashed = crash_after(steps, || volumes.remove(&name("gone")).and_then(|()| volumes.tidy(FS_NAME)).unwrap());
+        assert_eq!(volumes.exists(&handle("gone")).unwrap(), gone.exists(), "step {steps}");
+        remains(&fake);
+        volumes.remove(&name("gone")).unwrap();
+        assert_eq!((remains(&fake), kept.exists()), (vec!["kept".into()], true), "step {steps}");
+        if !has_crashed {
+            assert!(steps > 10 && fake.state().tenancies.is_empty());
+            break;
+        }
+    }
+}
+
+#[test]
+fn a_resize_survives_each_crash() {
+    for steps in 0.. {
+        let fake = Fake::new();
+        let volumes = fake.node("n1");
+        let data = filled(&volumes, "db");
+        volumes.update(&name("db"), &|spec| _ = spec.unknown.insert("later".into(), 7.into())).unwrap();
+        let has_crashed = crash_after(steps, || volumes.resize(&name("db"), Some(1)).unwrap());
+        volumes.resize(&name("db"), Some(1)).unwrap();
+        let spec = volumes.spec(&name("db")).unwrap();
+        assert_eq!((spec.size_bytes, limit_of(&fake, &data), spec.unknown.len()), (Some(SIZE_MIN), Some(SIZE_MIN), 1));
+        if !has_crashed {
+            break;
+        }
+    }
+}
+
+#[test]
+fn a_clone_keeps_all_attributes() {
+    let volumes = Fake::new().node("n1");
+    let data = filled(&volumes, "old");
+    let sparse = File::create(data.join("sparse")).unwrap();
+    sparse.write_all_at(&vec![7; 3 << 19], 1 << 30).and_then(|()| sparse.set_len(1 << 31)).unwrap();
+    fs::hard_link(data.join("dir/file"), data.join("link")).and_then(|()| symlink("/etc", data.join("out"))).unwrap();
+    rustix::fs::mkfifoat(rustix::fs::CWD, data.join("pipe"), Mode::RWXU).unwrap();
+    let has_xattrs = rustix::fs::setxattr(data.join("dir"), "user.a", b"1", rustix::fs::XattrFlags::empty()).is_ok();
+    fs::set_permissions(data.join("link"), fs::Permissions::from_mode(0o4751)).unwrap();
+    File::open(data.join("dir")).unwrap().set_modified(UNIX_EPOCH + Duration::new(5, 6)).unwrap();
+    volumes.create(&name("new"), &Spec::default(), Some(&handle("old"))).unwrap();
+    let copy = volumes.path(&handle("new")).unwrap();
+    for path in ["", "dir", "dir/file", "link", "out", "pipe", "sparse"] {
+        let [old, new] = [&data, &copy].map(|top| top.join(path).symlink_metadata().unwrap());
+        let facts =
+            |about: &fs::Metadata| (about.mode(), about.nlink(), about.modified().unwrap(), about.is_file().then(|| about.len()));
+        assert_eq!(facts(&old), facts(&new), "{path}");
+        assert!(new.blocks() < 8 << 10, "{path}");
+    }
+    let mut bytes = [0; 2];
+    File::open(copy.join("sparse")).unwrap().read_exact_at(&mut bytes, (1 << 30) + (3 << 19) - 1).unwrap();
+    assert_eq!((bytes, volumes.spec(&name("new")).unwrap().size_bytes), ([7, 0], SIZE));
+    assert_eq!(rustix::fs::getxattr(copy.join("dir"), "user.a", &mut bytes[..]).is_ok(), has_xattrs);
+}
+
+#[test]
+fn a_tenant_prevents_the_removal() {
+    let fake = Fake::new();
+    let (one, two) = (fake.node("n1"), fake.node("n2"));
+    let data = filled(&one, "db");
+    one.lend(&handle("db"), "docker-1", Duration::MAX).unwrap();
+    assert_eq!(two.remove(&name("db")).unwrap_err().message, "the volume db is in use on another node: n1");
+    assert_eq!(one.remove(&name("db")).unwrap_err().message, "the volume db is in use on this node");
+    assert!(data.exists());
+}
+
+#[test]
+fn links_lead_nowhere() {
+    let fake = Fake::new();
+    let volumes = fake.node("n1");
+    let (data, other) = (filled(&volumes, "db"), filled(&volumes, "other"));
+    symlink(&other, data.join("dir/out")).unwrap();
+    volumes.regroup(&handle("db"), &Dir::at(&data).unwrap(), data.metadata().unwrap().gid()).unwrap();
+    let is_shared = |top: &Path| top.join("dir").metadata().unwrap().mode() & 0o2770 == 0o2770;
+    assert_eq!((is_shared(&data), is_shared(&other)), (true, false));
+    assert_eq!(volumes.path(&handle("pulsar.volumes:/volumes/db/data/dir/out")).unwrap_err().kind, Kind::Invalid);
+    fs::rename(&data, data.with_extension("old")).and_then(|()| symlink("../other/data", &data)).unwrap();
+    assert_eq!(volumes.lend(&handle("db"), "docker-1", Duration::MAX).unwrap_err().kind, Kind::Invalid);
+    volumes.remove(&name("db")).unwrap();
+    assert_eq!((remains(&fake), other.join("dir/file").exists()), (vec!["other".into()], true));
+}
+
+#[test]
+fn the_trash_takes_any_depth() {
+    let fake = Fake::new();
+    let volumes = fake.node("n1");
+    let top = Dir::at(&filled(&volumes, "deep")).unwrap();
+    (0..=DEPTH_MAX).fold(top, |dir, _| dir.make("d").unwrap());
+    assert!(volumes.create(&name("new"), &sized(), Some(&handle("deep"))).unwrap_err().message.contains("levels"));
+    volumes.remove(&name("deep")).unwrap();
+    assert!(remains(&fake).is_empty());
+}
+
+#[test]
+fn tidy_spares_a_builder_at_work() {
+    let fake = Fake::new();
+    filled(&fake.node("n1"), "db");
+    let (top, new) = (fake.node("n1").top(FS_NAME).unwrap(), format!("{NEW}{}", new_id().unwrap()));
+    let file = top.make(&new).and_then(|home| home.create(SPEC)).unwrap();
+    assert!(try_lock(&file).unwrap());
+    top.make(".trash-of-a-user").unwrap();
+    assert_eq!(remains(&fake), [&new, ".trash-of-a-user", "db"]);
+}
+
+#[test]
+fn a_volume_regains_its_quota() {
+    let fake = Fake::new();
+    let data = filled(&fake.node("n1"), "db");
+    fake.state().limits.clear();
+    fake.node("n1").lend(&handle("db"), "docker-1", Duration::MAX).unwrap();
+    assert_eq!(limit_of(&fake, &data), SIZE);
+}
+
+#[test]
+fn other_file_systems_are_remembered() {
+    let fake = Fake::new();
+    let volumes = fake.node("n1");
+    assert_eq!(volumes.create(&name("fast:db"), &sized(), None).unwrap_err().kind, Kind::NotFound);
+    fs::create_dir(fake.dir("fast")).unwrap();
+    filled(&volumes, "fast:db");
+    assert_eq!(volumes.filesystems().unwrap(), [FS_NAME, "fast"]);
+    assert_eq!((volumes.list("fast").unwrap(), volumes.list(FS_NAME).unwrap()), (vec![(name("fast:db"), sized())], vec![]));
+}

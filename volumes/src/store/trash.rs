@@ -1,0 +1,132 @@
+//! Frees the space of removed volumes, and of those that a crash has left unfinished.
+//!
+//! Invariant: only a directory named `.trash-ID` is emptied. A builder whose directory has got that name fails at its own rename.
+
+use super::{NEW, SOURCE, SPEC, snapshot_of};
+use crate::dir::{Dir, if_there, is_errno, new_id, try_lock};
+use crate::error::if_found;
+use crate::{Context, Result, Volumes, clock};
+use rustix::fs::{AtFlags, IFlags, OFlags, ioctl_getflags, ioctl_setflags};
+use rustix::io::Errno;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+const TRASH: &str = ".trash-";
+/// How long a builder may take from its directory to its lock.
+const LOCK_S_MAX: u64 = 60;
+/// The pause while another process empties the trash.
+const TURN: Duration = Duration::from_secs(1);
+/// A deeper directory moves up before it is emptied, so that no tree is too deep to remove.
+const DEPTH_MAX: usize = 32;
+
+/// The ids of the entries with a prefix.
+fn ids(top: &Dir, prefix: &str) -> io::Result<Vec<String>> {
+    let mut ids = Vec::new();
+    for name in top.names()? {
+        let name = name?;
+        let id = name.to_str().and_then(|name| name.strip_prefix(prefix));
+        ids.extend(id.filter(|id| id.len() == 32 && id.bytes().all(|digit| digit.is_ascii_hexdigit())).map(String::from));
+    }
+    Ok(ids)
+}
+
+fn is_abandoned(home: &Dir) -> io::Result<bool> {
+    let is_old = clock::unix_seconds().abs_diff(home.metadata()?.mtime().unsigned_abs()) > LOCK_S_MAX;
+    match if_there(home.open(SPEC, OFlags::NONBLOCK))? {
+        // The builder locks before it writes.
+        Some(file) if is_old || file.metadata()?.len() > 0 => try_lock(&file),
+        _ => Ok(is_old),
+    }
+}
+
+/// Undoes `chattr +i` and `chattr +a`.
+fn unprotect(file: &File) -> io::Result<()> {
+    Ok(ioctl_setflags(file, ioctl_getflags(file)? - IFlags::IMMUTABLE - IFlags::APPEND)?)
+}
+
+/// Repeats a change that a flag of the directory or of its entry has prevented.
+fn despite_flags(dir: &Dir, name: &OsStr, change: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
+    match change() {
+        Err(error) if is_errno(&error, Errno::PERM) => {
+            unprotect(&dir.0)?;
+            let kind = dir.point_to(name)?.metadata()?.file_type();
+            if kind.is_file() || kind.is_dir() {
+                unprotect(&dir.open(name, OFlags::NONBLOCK)?)?;
+            }
+            change()
+        }
+        other => other,
+    }
+}
+
+/// Removes an entry with all below it. `shelter` takes the directories that lie too deep, and shares their quota.
+fn remove(dir: &Dir, name: &OsStr, shelter: Option<&Dir>, depth: usize) -> io::Result<()> {
+    match despite_flags(dir, name, &|| dir.unlink(name, AtFlags::empty())) {
+        Err(error) if is_errno(&error, Errno::ISDIR) => {}
+        other => return if_there(other).map(drop),
+    }
+    if let Some(shelter) = shelter.filter(|_| depth > DEPTH_MAX) {
+        return despite_flags(dir, name, &|| dir.rename(name, shelter, new_id()?));
+    }
+    let below = dir.enter(name)?;
+    // Level 0 is the volume, and level 1 its data.
+    let shelter = shelter.or((depth == 1).then_some(&below));
+    loop {
+        let mut is_empty = true;
+        for name in below.names()? {
+            remove(&below, &name?, shelter, depth + 1)?;
+            is_empty = false;
+        }
+        match despite_flags(dir, name, &|| dir.unlink(name, AtFlags::REMOVEDIR)) {
+            Err(error) if is_errno(&error, Errno::NOTEMPTY) && !is_empty => {}
+            other => return other,
+        }
+    }
+}
+
+impl Volumes {
+    /// Moves a volume into the trash.
+    pub(super) fn discard(&self, top: &Dir, name: &str, id: &str) -> io::Result<()> {
+        top.rename(name, top, format!("{TRASH}{id}"))?;
+        self.has_trash.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Empties the trash of a file system, and removes what crashes have left there. That can take long.
+    pub fn tidy(&self, fs: &str) -> Result<()> {
+        let what = || format!("cannot free the space of the removed volumes of {fs}");
+        let Some(top) = if_found(self.top(fs))? else { return Ok(()) };
+        for id in ids(&top, NEW).context(what)? {
+            let new = format!("{NEW}{id}");
+            let discard = |home| if is_abandoned(&home)? { self.discard(&top, &new, &id) } else { Ok(()) };
+            if_there(top.enter(&new).and_then(discard)).context(what)?;
+        }
+        while !ids(&top, TRASH).context(what)?.is_empty() {
+            // Two nodes would take the tokens from each other.
+            let turn = top.open(".tidy", OFlags::RDWR | OFlags::CREATE);
+            // A full file system has no room for the lock, and needs the space most.
+            if turn.as_ref().is_ok_and(|turn| try_lock(turn).is_ok_and(|is_locked| !is_locked)) {
+                std::thread::sleep(TURN);
+                continue;
+            }
+            // A failure must not keep the other ones.
+            let results = Vec::from_iter(ids(&top, TRASH).context(what)?.iter().map(|id| self.empty(&top, id)));
+            results.into_iter().collect::<Result<()>>()?;
+        }
+        Ok(())
+    }
+
+    fn empty(&self, top: &Dir, id: &str) -> Result<()> {
+        let name = format!("{TRASH}{id}");
+        let what = || format!("cannot remove volumes/{name}");
+        let source = if_there(top.read(format!("{name}/{SOURCE}"))).context(what)?;
+        if let Some(fs) = source.filter(|fs| !fs.is_empty()) {
+            if_found(self.daemon.delete_snapshot(&String::from_utf8_lossy(&fs), &snapshot_of(id)))?;
+        }
+        remove(top, name.as_ref(), None, 0).context(what)
+    }
+}

@@ -1,0 +1,219 @@
+//! A cluster for the tests. Each file system is a temporary directory, a snapshot is a copy, and the rest is in memory.
+
+use crate::{Access, Broken, Daemon, Error, FS_NAME, Grant, Kind, Report, Result, Site, Snapshot, Tenancy, Usage, Volumes};
+use linux::Device;
+use linux::mounts::Mounted;
+use parking_lot::{Mutex, MutexGuard};
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+thread_local! {
+    /// The steps that this thread makes before it crashes.
+    static STEPS_LEFT: Cell<Option<u32>> = const { Cell::new(None) };
+}
+
+struct Crash;
+
+/// A place at which [`crash_after`] can end the work.
+pub(crate) fn step() {
+    match STEPS_LEFT.take() {
+        Some(0) => resume_unwind(Box::new(Crash)),
+        left => STEPS_LEFT.set(left.map(|left| left - 1)),
+    }
+}
+
+/// Ends some work before a change of a file or a request to the daemon. Returns false if it has fewer steps.
+pub(crate) fn crash_after(steps: u32, work: impl FnOnce()) -> bool {
+    STEPS_LEFT.set(Some(steps));
+    let result = catch_unwind(AssertUnwindSafe(work));
+    STEPS_LEFT.set(None);
+    match result {
+        Err(panic) if !panic.is::<Crash>() => resume_unwind(panic),
+        result => result.is_err(),
+    }
+}
+
+/// What the daemons know.
+#[derive(Default)]
+pub(crate) struct State {
+    pub is_down: bool,
+    /// By file system and inode.
+    pub limits: BTreeMap<(String, u64), Option<u64>>,
+    /// Each with its file system, and whether it ends with its process.
+    pub tenancies: Vec<(String, Tenancy, bool)>,
+    /// By file system.
+    pub snapshots: BTreeMap<String, Vec<Snapshot>>,
+    pub settings: BTreeMap<String, String>,
+    pub events: Vec<String>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Fake {
+    dir: Arc<tempfile::TempDir>,
+    state: Arc<Mutex<State>>,
+    node: String,
+}
+
+impl Fake {
+    pub(crate) fn new() -> Fake {
+        Fake { dir: Arc::new(tempfile::tempdir().unwrap()), state: Arc::default(), node: String::new() }
+    }
+
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
+    }
+
+    /// The root of a file system. It exists once somebody creates this directory.
+    pub(crate) fn dir(&self, fs: &str) -> PathBuf {
+        self.dir.path().join(fs)
+    }
+
+    pub(crate) fn node(&self, name: &str) -> Arc<Volumes> {
+        let run_dir = self.dir.path().join(format!(".{name}"));
+        std::fs::create_dir_all(&run_dir).unwrap();
+        let (settings, docker_socket) = (run_dir.join("settings"), run_dir.join("docker.sock"));
+        let site = Site { node: name.into(), run_dir, settings, docker_socket, kubelet_dir: None, owns_machine: false };
+        Arc::new(Volumes::new(Arc::new(Fake { node: name.into(), ..self.clone() }), site))
+    }
+
+    fn ask(&self) -> Result<MutexGuard<'_, State>> {
+        step();
+        Some(self.state()).filter(|state| !state.is_down).ok_or_else(|| Error::new(Kind::Unavailable, "pulsard is not running"))
+    }
+
+    fn device(&self) -> Device {
+        Device::of(self.dir.path().metadata().unwrap().dev())
+    }
+
+    fn is_own(&self, tenancy: &Tenancy, user: &str) -> bool {
+        tenancy.node == self.node && tenancy.user == user
+    }
+}
+
+impl Daemon for Fake {
+    fn mount(&self, fs: &str) -> Result<Mounted> {
+        drop(self.ask()?);
+        let dir = Some(self.dir(fs)).filter(|dir| dir.exists());
+        let dir = dir.ok_or_else(|| Error::new(Kind::NotFound, format!("there is no file system {fs}")))?;
+        Ok(Mounted { device: self.device(), dir, ..Mounted::parse(b"2 1 0:0 /fake / rw - fuse.pulsarfs fake rw").unwrap() })
+    }
+
+    fn make_filesystem(&self) -> Result<()> {
+        self.ask().map(|_| std::fs::create_dir_all(self.dir(FS_NAME)).unwrap())
+    }
+
+    fn flush(&self) -> Result<()> {
+        self.ask().map(drop)
+    }
+
+    fn limit(&self, fs: &str, dir: u64, size_bytes: Option<u64>) -> Result<()> {
+        self.ask().map(|mut state| _ = state.limits.insert((fs.into(), dir), size_bytes))
+    }
+
+    fn usage(&self, fs: &str, dir: Option<u64>) -> Result<Vec<Usage>> {
+        let state = self.ask()?;
+        let own = state.limits.iter().filter(|((own, ino), _)| own == fs && dir.is_none_or(|dir| dir == *ino));
+        Ok(own.map(|((_, dir), size)| Usage { dir: *dir, size_bytes: *size, ..Usage::default() }).collect())
+    }
+
+    fn parse_size(&self, text: &str) -> Result<u64> {
+        text.parse().map_err(|_| Error::new(Kind::Invalid, format!("{text:?} is not a size")))
+    }
+
+    fn take(&self, fs: &str, dir: u64, user: &str, access: Access, pid: Option<u32>) -> Result<Grant> {
+        if self.usage(fs, Some(dir))?.is_empty() {
+            return Err(Error::new(Kind::Failed, "the directory has no quota"));
+        }
+        let all = Vec::from_iter(self.tenancies(fs)?.into_iter().filter(|other| other.dir == dir));
+        let excludes = |other: &&Tenancy| match access.max(other.access) {
+            Access::Shared => false,
+            Access::Exclusive => !other.is_here,
+            Access::Sole => !self.is_own(other, user),
+        };
+        let in_the_way = Vec::from_iter(all.iter().filter(|other| other.is_held).filter(excludes).cloned());
+        if in_the_way.is_empty() && !all.iter().any(|own| self.is_own(own, user)) {
+            let tenancy = Tenancy { dir, node: self.node.clone(), is_here: true, user: user.into(), access, is_held: true };
+            self.state().tenancies.push((fs.into(), tenancy, pid.is_some()));
+        }
+        Ok(Grant { in_the_way, is_fenced: all.iter().any(|own| own.is_here && !own.is_held) })
+    }
+
+    fn lift(&self, _: &str, _: u64, user: &str) -> Result<()> {
+        self.ask()?.tenancies.iter_mut().filter(|(_, own, _)| self.is_own(own, user)).for_each(|(_, own, _)| own.is_held = true);
+        Ok(())
+    }
+
+    fn release(&self, _: &str, user: &str) -> Result<()> {
+        self.ask().map(|mut state| state.tenancies.retain(|(_, own, _)| !self.is_own(own, user)))
+    }
+
+    fn tenancies(&self, fs: &str) -> Result<Vec<Tenancy>> {
+        let state = self.ask()?;
+        let own = state.tenancies.iter().filter(|(own, ..)| own == fs);
+        Ok(own.map(|(_, tenancy, _)| Tenancy { is_here: tenancy.node == self.node, ..tenancy.clone() }).collect())
+    }
+
+    fn broken(&self) -> Result<Broken> {
+        let lost = self.tenancies(FS_NAME)?.into_iter().filter(|own| own.is_here && !own.is_held);
+        let (fenced, live) = (lost.map(|own| (FS_NAME.into(), own.user)).collect(), vec![(FS_NAME.into(), self.device())]);
+        Ok(Broken { fenced, live, ..Broken::default() })
+    }
+
+    fn snapshots(&self, fs: &str) -> Result<Vec<Snapshot>> {
+        Ok(self.ask()?.snapshots.get(fs).cloned().unwrap_or_default())
+    }
+
+    fn take_snapshot(&self, fs: &str, name: &str) -> Result<()> {
+        let mut state = self.ask()?;
+        let all = state.snapshots.entry(fs.into()).or_default();
+        if all.iter().all(|own| own.name != name) {
+            let script = r#"mkdir -p ".snapshots/$0" && cp -a * ".snapshots/$0""#;
+            assert!(
+                std::process::Command::new("sh").args(["-c", script, name]).current_dir(self.dir(fs)).status().unwrap().success()
+            );
+            all.push(Snapshot { name: name.into(), taken_s: crate::clock::unix_seconds(), holds: Vec::new() });
+        }
+        Ok(())
+    }
+
+    fn delete_snapshot(&self, fs: &str, name: &str) -> Result<()> {
+        let mut state = self.ask()?;
+        let all = state.snapshots.entry(fs.into()).or_default();
+        if all.iter().any(|own| own.name == name && !own.holds.is_empty()) {
+            return Err(Error::new(Kind::Failed, format!("{name} is held")));
+        }
+        all.retain(|own| own.name != name);
+        let _ = std::fs::remove_dir_all(self.dir(fs).join(".snapshots").join(name));
+        Ok(())
+    }
+
+    fn hold_snapshot(&self, fs: &str, name: &str, tag: &str, holds: bool) -> Result<()> {
+        let mut state = self.ask()?;
+        let snapshot = state.snapshots.entry(fs.into()).or_default().iter_mut().find(|own| own.name == name);
+        let snapshot = snapshot.ok_or_else(|| Error::new(Kind::Failed, format!("{fs} has no snapshot {name}")))?;
+        snapshot.holds.retain(|own| own != tag);
+        snapshot.holds.extend(holds.then(|| tag.into()));
+        Ok(())
+    }
+
+    fn settings(&self) -> Result<BTreeMap<String, String>> {
+        Ok(self.ask()?.settings.clone())
+    }
+
+    fn set_setting(&self, key: &str, value: Option<&str>) -> Result<()> {
+        let mut state = self.ask()?;
+        state.settings.remove(key);
+        state.settings.extend(value.map(|value| (key.into(), value.into())));
+        Ok(())
+    }
+
+    fn event(&self, _: bool, text: &str) {
+        self.state().events.push(text.into());
+    }
+
+    fn report(&self, _: &Report) {}
+}
