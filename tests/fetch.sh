@@ -1,12 +1,13 @@
 #!/bin/bash
-# Gets what only some tests need into a directory of its own: `fetch.sh criu|redis-tests|kv-clients DIR`. It installs
+# Gets what only some tests need into a directory of its own: `fetch.sh criu|redis-tests|kv-clients|engines DIR`. It installs
 # nothing, and uses the mirrors that this machine has.
 #
 #   criu         DIR/bin/criu, with its libraries. The versions before 4.2.1 fail on recent kernels, so it comes from a newer suite
 #   redis-tests  DIR/redis-tests, the test suite of Redis 7.0
 #   kv-clients   DIR/kv-clients, the libraries of docs/kv.md, from PyPI and npm
+#   engines      DIR/engines/bin, with containerd, Docker and BusyBox from Debian, and Kubernetes from conda-forge. It needs micromamba
 set -euo pipefail
-[ $# = 2 ] || { echo "usage: $0 criu|redis-tests|kv-clients DIR" >&2; exit 2; }
+[ $# = 2 ] || { echo "usage: $0 criu|redis-tests|kv-clients|engines DIR" >&2; exit 2; }
 dir=$(realpath -m "$2") work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 # shellcheck disable=SC2016
@@ -43,5 +44,14 @@ case $1 in
             express-session@1.19.0 rate-limiter-flexible@11.7.1 redlock@4.2.0
         mkdir -p "$dir"
         mv -T "$work/clients" "$dir/kv-clients" ;;
+    engines)
+        command -v micromamba >/dev/null || { echo "$0: Debian lacks Kubernetes; install micromamba, which gets it from conda-forge" >&2; exit 1; }
+        from deb bookworm download containerd runc docker.io busybox-static
+        for package in "$work"/*.deb; do dpkg-deb -x "$package" "$work/debian"; done
+        micromamba create -q -y -p "$work/conda" -c conda-forge kubernetes-{server,node,client}=1.34 etcd >/dev/null
+        mkdir -p "$work/engines/bin"
+        find "$work"/debian/{bin,usr/bin,usr/sbin} "$work"/conda/bin/{etcd,kubectl,kubelet,kube-{apiserver,controller-manager,scheduler}} \
+            -type f -exec mv -t "$work/engines/bin" {} +
+        mv -T "$work/engines" "$dir/engines" ;;
     *) echo "$0: $1 is unknown" >&2; exit 2 ;;
 esac

@@ -10,6 +10,14 @@ init_of() { cat "$group/$1/init.scope/cgroup.procs" | head -n 1 | grep .; }
 on() { timeout -s KILL 200 nsenter --all --target "$(init_of "$1")" --root --wd env -i PATH="$PATH" LC_ALL=C "${@:2}"; }
 is_off() { grep -q 'populated 0' "$group/$1/cgroup.events"; }
 
+# A script can replace these four. The first prints the control groups of a machine, or with "." their parents.
+groups_of() { echo "$group/$1"; }
+prepare() { :; }
+mount_more() { mount -t cgroup2 none sys/fs/cgroup; }
+install_pulsar() { on "$1" /pulsar install; }
+
+remove_groups() { groups_of "$1" | while read -r dir; do [ ! -d "$dir" ] || find "${dir%/.}" -depth -type d -delete; done; }
+
 # Runs as the first process of a machine.
 boot() {
     mount --bind "root$1" "root$1"
@@ -20,7 +28,7 @@ boot() {
     mount -t proc none proc
     mount --bind -o ro proc/sys proc/sys
     mount -t sysfs -o ro none sys
-    mount -t cgroup2 none sys/fs/cgroup
+    mount_more
     pivot_root . old
     umount -l /old
     exec setpriv --bounding-set -sys_boot,-sys_time,-sys_module,-sys_rawio,-syslog,-audit_read env -i container=test \
@@ -43,9 +51,10 @@ make_machine() {
 }
 
 power_on() {
-    [ ! -d "$group/$1" ] || find "$group/$1" -depth -type d -delete
-    mkdir "$group/$1"
-    sh -c 'echo $$ >"$0/cgroup.procs"; exec "$@"' "$group/$1" nsenter --net="/run/netns/n$1" \
+    remove_groups "$1"
+    groups_of "$1" | xargs -d '\n' mkdir
+    sh -c 'echo "$0" | while read -r dir; do echo $$ >"$dir/cgroup.procs"; done; exec "$@"' "$(groups_of "$1")" \
+        nsenter --net="/run/netns/n$1" \
         unshare --pid --fork --kill-child --mount --uts --ipc --cgroup "$0" boot "$1" >/dev/null 2>&1 &
     disown
     soon on "$1" systemctl is-active basic.target
@@ -59,7 +68,7 @@ make_cluster() {
     for node in 1 2 3; do
         make_machine $node
         power_on $node
-        on $node /pulsar install >/dev/null
+        install_pulsar $node >/dev/null
         local how=(init --timings "${TIMINGS:-normal}")
         [ $node = 1 ] || how=(join "$(on 1 pulsar token)")
         on $node pulsar "${how[@]}" --name n$node --listen 10.88.0.$node --disk /var/tmp/disk:1G --sparse --allow root --start >/dev/null
@@ -81,7 +90,7 @@ finish() {
     echo 1 >"$group/cgroup.kill"
     jobs -p | xargs -r kill 2>/dev/null || true
     soon is_off .
-    find "$group" -depth -type d -delete
+    remove_groups .
     exit $status
 }
 
@@ -90,6 +99,7 @@ run_all() {
     mkdir "$group"
     trap 'echo "line $LINENO (called from ${BASH_LINENO[*]}) failed: $BASH_COMMAND" >&2' ERR
     trap finish EXIT
+    prepare
     make_cluster
     all "${@:2}"
 }
