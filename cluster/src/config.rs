@@ -40,6 +40,7 @@ mod sites;
 mod snapshots;
 mod steps;
 pub mod stored;
+mod tenancies;
 mod time_of_day;
 
 pub use command::{Applied, Command};
@@ -58,6 +59,7 @@ pub use snapshots::{
     SnapshotCommand, Snapshots, Title,
 };
 pub use steps::{Move, Sizing, Step};
+pub use tenancies::{Access, Standing, Tenancies, Tenancy, TenancyCommand, Term};
 pub use time_of_day::{TimeOfDay, Zone};
 
 /// Everything the members agree on. Its encoding is stored on disk, so changing a field needs a new version in [`stored`].

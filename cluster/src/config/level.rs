@@ -32,8 +32,10 @@ impl Level {
     /// Token messages say which blocks have changed, large writes send their data before they have the token, and
     /// small replies overtake them.
     pub const SHARING: Level = Level(10);
+    /// Nodes can have tenancies of directories, and a new quota need not wait for a count.
+    pub const TENANCIES: Level = Level(11);
     /// The level of this program.
-    pub const OWN: Level = Level::SHARING;
+    pub const OWN: Level = Level::TENANCIES;
 
     /// The level after this one.
     #[must_use]

@@ -98,6 +98,8 @@ pub enum PoolCommand {
     Retention(FsId, RetentionCommand),
     /// Changes the role of a file system, or the options of its replications. It needs [`Level::HOLDS`].
     Sites(FsId, super::SiteCommand),
+    /// Changes the tenancies of a file system. It needs [`Level::TENANCIES`].
+    Tenancies(FsId, super::TenancyCommand),
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
@@ -234,6 +236,7 @@ impl Config {
             PoolCommand::Snapshots(fs, command) => self.change_snapshots(*fs, command)?,
             PoolCommand::Retention(fs, command) => self.change_retention(*fs, command)?,
             PoolCommand::Sites(fs, command) => self.change_sites(*fs, command)?,
+            PoolCommand::Tenancies(fs, command) => self.change_tenancies(*fs, command)?,
         }
         Ok(Applied::Ok)
     }

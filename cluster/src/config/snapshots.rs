@@ -187,7 +187,7 @@ pub struct Run {
 pub struct Snapshots {
     /// The number of attempts that have ended.
     pub attempts: u64,
-    /// The number of cuts, deletions and changes of the role. A commit must have been prepared for the current one.
+    /// The number of cuts, deletions, and changes of the role or the tenancies. A commit must have been prepared for the current one.
     pub revision: u64,
     /// The number of cuts.
     pub made: Cut,
@@ -208,6 +208,9 @@ pub struct Snapshots {
     /// The role as a replica, and the options of the replications. They have a section of their own.
     #[serde(skip)]
     pub sites: super::Sites,
+    /// The tenancies of its directories. They have a section of their own.
+    #[serde(skip)]
+    pub tenancies: super::Tenancies,
 }
 
 /// See [`super::PoolCommand::Snapshots`]. Add new ones at the end.

@@ -16,6 +16,7 @@ const RESERVES: u32 = 5;
 const SNAPSHOTS: u32 = 6;
 const RETENTION: u32 = 7;
 const SITES: u32 = 8;
+const TENANCIES: u32 = 9;
 
 /// Decodes the next value, and advances `rest`.
 fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> postcard::Result<T> {
@@ -59,6 +60,11 @@ impl Config {
                 let sites = Vec::from_iter(self.snapshots.iter().map(|(fs, own)| (fs, &own.sites)));
                 tagged.insert(SITES, postcard::to_allocvec(&sites)?);
             }
+            let tenancies = self.snapshots.iter().map(|(fs, own)| (fs, &own.tenancies));
+            let tenancies = Vec::from_iter(tenancies.filter(|(_, own)| !own.is_empty()));
+            if !tenancies.is_empty() {
+                tagged.insert(TENANCIES, postcard::to_allocvec(&tenancies)?);
+            }
             bytes = postcard::to_extend(&(self.level, tagged), bytes)?;
         }
         Ok(bytes)
@@ -94,6 +100,11 @@ impl Config {
                     SITES => {
                         for (fs, sites) in postcard::from_bytes::<Vec<(FsId, super::Sites)>>(&section)? {
                             self.snapshots.entry(fs).or_default().sites = sites;
+                        }
+                    }
+                    TENANCIES => {
+                        for (fs, tenancies) in postcard::from_bytes::<Vec<(FsId, super::Tenancies)>>(&section)? {
+                            self.snapshots.entry(fs).or_default().tenancies = tenancies;
                         }
                     }
                     _ => {}
