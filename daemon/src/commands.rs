@@ -146,6 +146,8 @@ impl Commands {
             Request::Snapshots(fs, order) => Box::pin(self.node.order_snapshots(&fs, order, answers)).await,
             Request::Quotas(fs, order) => Box::pin(self.node.order_quotas(&fs, order, answers)).await,
             Request::Transfer(order) => Box::pin(self.transfer(order, fd, answers)).await,
+            Request::Tenancies(fs, order) => Box::pin(self.node.order_tenancies(&fs, order, answers)).await,
+            Request::Broken { follow } => Ok(self.mounts.report_broken(follow, answers).await),
             Request::RenewConsent => self.renew_consent().map(|()| Answer::done("")),
             Request::Sync => self.node.sync().await.map(|()| Answer::done("")),
             Request::FlushIfPossible => {

@@ -2,9 +2,11 @@
 
 use crate::settings::write_atomically;
 use cluster::BoxFuture;
+use linux::procfs::Stat;
 use node::Host;
 use std::io;
 use std::path::PathBuf;
+use std::sync::OnceLock;
 
 /// Nanoseconds since 1970. The clock may jump, so only events and file timestamps use it.
 #[allow(clippy::disallowed_methods, reason = "the daemon's wall clock")]
@@ -43,6 +45,18 @@ impl Host for Machine {
 
     fn commit(&self) -> &str {
         self.commit
+    }
+
+    fn boot(&self) -> u64 {
+        static BOOT: OnceLock<u64> = OnceLock::new();
+        let hash = || blake3::hash(linux::boot_id().as_bytes());
+        *BOOT.get_or_init(|| hash().as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes))
+    }
+
+    fn start_of(&self, pid: u32) -> BoxFuture<'static, Option<u64>> {
+        // A first thread that has exited looks like a zombie while the others run.
+        let read = move || Stat::of(pid).filter(|stat| stat.state != 'Z' || stat.threads > 1).map(|stat| stat.started);
+        Box::pin(async move { tokio::task::spawn_blocking(read).await.ok()? })
     }
 
     fn program_name(&self, pid: u32) -> Option<Vec<u8>> {

@@ -86,7 +86,8 @@ pub enum FsError {
     /// EROFS: only the receiver changes a replica.
     #[error("the file system is a replica")]
     ReadOnly,
-    /// EIO: the caller may change nothing, because a loss has undone one of its calls, or because it was killed.
+    /// EIO: the caller may change nothing, because a loss has undone one of its calls, or because it was killed. Or its node has lost
+    /// the tenancy of the directory.
     #[error("the program may no longer change the file system")]
     Refused,
     /// EIO: a structure on disk is damaged.

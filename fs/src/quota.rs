@@ -4,12 +4,14 @@
 //!
 //! Invariants:
 //! - A node spends a share only after the ledger has it durably. So the shares of a dead node cover all that it has spent.
+//!   They stay reserved until a count, unless another incarnation has the directory for itself.
 //! - A node has a durable *slot* in the ledger while it may have changes that the accounts lack. A dead slot calls for a count.
 //! - A commit that lacks a share has no effect. Its operation gets one without tokens, and begins again.
 //!
 //! Excludes: the snapshot for a count, and the notice that recalls shares (both in `node`).
 
 mod count;
+mod forget;
 mod ledger;
 mod projects;
 mod shares;

@@ -39,6 +39,7 @@ impl Node {
                 Level::SNAPSHOTS => "a version that knows snapshots",
                 Level::HOLDS => "a version that knows holds, replicas with roles and the new options of services",
                 Level::SHARING => "a version that keeps its cache across hand-overs",
+                Level::TENANCIES => "a version that knows volumes",
                 _ => "a version that knows reserves",
             };
             bail!("this needs {version} on all nodes; upgrade or start {}", behind.join(", "));

@@ -37,6 +37,14 @@ pub trait Host: Send + Sync {
         "unknown"
     }
 
+    /// A number that changes with each boot of the machine.
+    fn boot(&self) -> u64;
+
+    /// A number that tells a process from a later one with the same id. `None` if it has ended.
+    fn start_of(&self, _pid: u32) -> BoxFuture<'static, Option<u64>> {
+        Box::pin(std::future::ready(None))
+    }
+
     /// The name of the program that a process runs.
     fn program_name(&self, pid: u32) -> Option<Vec<u8>>;
 }

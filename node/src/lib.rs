@@ -31,6 +31,7 @@ mod shutdown;
 mod snapshots;
 mod stalls;
 mod start;
+mod tenancies;
 pub mod testing;
 pub mod upkeep;
 mod waits;

@@ -1,8 +1,9 @@
 //! Sets and reports quotas, and counts their use after a crash.
 //!
 //! Invariants:
-//! - Only the holder of one token counts, or changes projects.
-//! - A first limit is set after the count of its account, and the command returns after all nodes have returned their old shares.
+//! - Only the holder of one token counts, and only the holder of another one changes projects.
+//! - A first limit is set after the count of its account, unless its directory is empty.
+//! - A command returns after all nodes have returned their old shares.
 //!
 //! Excludes: the accounts and the shares (`fs::quota`).
 
@@ -21,7 +22,7 @@ use cluster::config::{Level, Origin};
 use fs::quota::{Account, Limit, Who};
 use fs::upkeep::check::Progress;
 use fs::{FileSystem, FsError, Ino};
-use sld::Purpose;
+use sld::{Purpose, TokenSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -81,6 +82,31 @@ async fn until_full(fs: &FileSystem) -> Outcome<()> {
         tokio::time::sleep(LOOK).await;
         require_room_to_count(fs).await?;
     }
+}
+
+async fn mark(fs: &FileSystem, purpose: Purpose, progress: Progress<'_>) -> Outcome<()> {
+    let what = || "cannot mark the files of a quota".to_owned();
+    // Upkeep would wait for an absent node, even to find that it has no work.
+    if fs.has_unmarked().await.context(what)? {
+        fs.for_purpose(purpose).mark_projects(progress).await.context(what)?;
+    }
+    Ok(())
+}
+
+/// Takes the right to change projects, and ends the markings that a crash has interrupted.
+async fn begin_projects(id: FsId, fs: &FileSystem, progress: Progress<'_>) -> Outcome<TokenSet> {
+    let turn = Task::Projects.turn(id, fs, progress).await?;
+    mark(fs, Purpose::Upkeep, progress).await.map(|()| turn)
+}
+
+/// Gives a directory a project, unless it has one.
+async fn make_project(id: FsId, fs: &FileSystem, dir: Ino, purpose: Purpose, progress: Progress<'_>) -> Outcome<Who> {
+    let _turn = begin_projects(id, fs, progress).await?;
+    if let Some(who) = who_is(fs, Subject::Directory(dir.0)).await? {
+        return Ok(who);
+    }
+    let project = fs.add_project(dir).await.context(|| "cannot change the quota".into())?;
+    mark(fs, purpose, progress).await.map(|()| Who::Project(project))
 }
 
 impl Node {
@@ -151,6 +177,15 @@ impl Node {
             set(who, bytes, files).await?;
             return fs.recall_shares().await.context(what);
         }
+        // An older daemon would change projects under the token of the count.
+        if let QuotaOrder::Set { subject: Subject::Directory(dir), bytes, files } = order
+            && fs.has_quotas()
+            && self.config().level >= Level::TENANCIES
+            && fs.has_no_names(Ino(dir)).await == Ok(true)
+        {
+            set(make_project(id, fs, Ino(dir), Purpose::Ordinary, progress).await?, bytes, files).await?;
+            return fs.recall_shares().await.context(what);
+        }
         let _turn = Task::Quotas.turn(id, fs, progress).await?;
         match order {
             QuotaOrder::Set { subject, bytes, files } => {
@@ -161,7 +196,7 @@ impl Node {
                 // A new project may lie in one whose marking a crash has interrupted. And a count that fails now leaves no border.
                 self.complete_accounts(id, fs, progress).await?;
                 let who = match (who_is(fs, subject).await?, subject) {
-                    (None, Subject::Directory(dir)) => Who::Project(fs.add_project(Ino(dir)).await.context(what)?),
+                    (None, Subject::Directory(dir)) => make_project(id, fs, Ino(dir), Purpose::Upkeep, progress).await?,
                     (who, _) => who.unwrap_or(Who::Project(0)),
                 };
                 self.complete_accounts(id, fs, progress).await?;
@@ -170,10 +205,12 @@ impl Node {
             QuotaOrder::Remove(subject) => match who_is(fs, subject).await? {
                 None => bail!("the directory has no quota of its own; see 'pulsar quota list'"),
                 Some(Who::Project(project @ 1..)) => {
-                    self.mark_projects(id, fs, progress).await?;
+                    self.delete_counts(id).await?;
+                    let turn = begin_projects(id, fs, progress).await?;
                     fs.dissolve_project(project).await.context(what)?;
                     fs.recall_shares().await.context(what)?;
-                    self.mark_projects(id, fs, progress).await?;
+                    mark(fs, Purpose::Upkeep, progress).await?;
+                    drop(turn);
                     // A full file system must get rid of a quota too. The upkeep counts when there is room.
                     if require_room_to_count(fs).await.is_ok() {
                         self.complete_accounts(id, fs, progress).await?;
@@ -193,21 +230,29 @@ impl Node {
     /// Whether a daemon has died with changes that the accounts lack, or a marking has not ended.
     pub(crate) async fn needs_count(&self, fs: &FileSystem) -> Result<bool, FsError> {
         let (slots, config) = (fs.open_slots().await?, self.config());
-        let is_unmarked = |(_, account): &(Who, Account)| account.project.is_some_and(|project| !project.is_marked);
-        Ok(slots.into_iter().any(|slot| config.has_ended(slot)) || fs.accounts().await?.iter().any(is_unmarked))
+        Ok(slots.into_iter().any(|slot| config.has_ended(slot)) || fs.has_unmarked().await?)
     }
 
     /// Ends all markings, and counts if the ledger calls for it. The caller holds the token of [`Task::Quotas`].
     pub(crate) async fn complete_accounts(self: &Arc<Self>, id: FsId, fs: &FileSystem, progress: Progress<'_>) -> Outcome<()> {
-        self.mark_projects(id, fs, progress).await?;
+        // A marking takes no space, unless the snapshot of an earlier count is left.
+        self.delete_counts(id).await?;
+        drop(begin_projects(id, fs, progress).await?);
         let counted = self.count(id, fs, progress).await;
         self.delete_counts(id).await.and(counted)
     }
 
-    /// Ends all markings. That takes no space, unless the snapshot of an earlier count is left.
-    async fn mark_projects(&self, id: FsId, fs: &FileSystem, progress: Progress<'_>) -> Outcome<()> {
-        self.delete_counts(id).await?;
-        fs.for_purpose(Purpose::Upkeep).mark_projects(progress).await.context(|| "cannot mark the files of a quota".into())
+    /// Removes the accounts of directories that are gone for good.
+    pub(crate) async fn forget_accounts(&self, id: FsId, fs: &FileSystem) -> Outcome<()> {
+        let what = || "the accounts are out of reach".to_owned();
+        let dead = fs.dead_projects().await.context(what)?;
+        if dead.is_empty() {
+            return Ok(());
+        }
+        let _turn = Task::Quotas.turn(id, fs, &mut |_, _, _| {}).await?;
+        // Only an exact account proves that no inode names its project.
+        fs.recall_shares().await.context(what)?;
+        if self.needs_count(fs).await.context(what)? { Ok(()) } else { fs.forget_projects(&dead).await.context(what) }
     }
 
     async fn delete_counts(&self, id: FsId) -> Outcome<()> {

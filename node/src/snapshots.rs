@@ -51,6 +51,8 @@ const TURN_LOOK: Duration = Duration::from_secs(3);
 pub(crate) enum Task {
     Expiry = 2,
     Quotas = 3,
+    /// A holder of `Quotas` may take this one too, but not the reverse.
+    Projects = 5,
 }
 
 impl Task {

@@ -183,6 +183,7 @@ impl Node {
         self.spawn(self.clone().repair_reverted());
         self.spawn(self.clone().tend_snapshots());
         self.spawn(self.clone().follow_holds());
+        self.spawn(self.clone().follow_tenancies());
     }
 }
 

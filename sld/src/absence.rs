@@ -31,6 +31,8 @@ pub enum Planted {
     HidesOverwrites,
     /// A search for leaks does not wait for early data.
     UnbarredSearches,
+    /// The loss of a tenancy costs the node none of its changes.
+    IgnoresEvictions,
 }
 
 /// The question of a node that returns.

@@ -229,6 +229,9 @@ pub struct Operation {
     /// Whether a service has made the change. Its successor may run by the time that this node returns from an absence. So the
     /// node then drops the change, and all that is tied to it.
     pub is_of_service: bool,
+    /// The objects in projects of which this node has a tenancy, each with its project. A node that has lost the tenancy drops
+    /// their changes when it returns.
+    pub tenanted: Vec<(ObjectId, u32)>,
 }
 
 impl Operation {
@@ -530,6 +533,11 @@ pub trait Disk: Any + Send + Sync {
     /// This node's incarnation. It changes when the cluster has declared the node dead.
     fn life(&self) -> Life {
         Life::default()
+    }
+
+    /// Whether an incarnation has certainly ended.
+    fn has_ended(&self, _life: Life) -> bool {
+        false
     }
 
     /// The object's commits up to this mark are durable, or were undone.

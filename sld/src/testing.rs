@@ -624,6 +624,10 @@ impl Disk for MemoryDisk {
         self.life
     }
 
+    fn has_ended(&self, life: Life) -> bool {
+        life.1 < self.life.1
+    }
+
     fn compare(&self, blocks: Extent) -> BoxFuture<'_, Result<bool, DiskError>> {
         Box::pin(async move {
             let mut state = self.shared.state.lock();

@@ -245,6 +245,13 @@ pub enum Request {
     Stop,
     /// Compare snapshots, send them, or replicate them.
     Transfer(crate::transfer::Order),
+    /// Change or report the tenancies in the file system with this name.
+    Tenancies(String, node::report::tenancies::TenancyOrder),
+    /// Report the programs of this node that need a restart.
+    Broken {
+        /// Whether further reports follow until the client disconnects.
+        follow: bool,
+    },
 }
 
 impl Request {

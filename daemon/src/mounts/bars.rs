@@ -6,6 +6,7 @@ use crate::units::{self, Sightings};
 use fuse::Server;
 use node::report::losses::{BarReason, BarredProgram, Bars};
 use node::report::names::show_name;
+use node::report::tenancies::{BrokenProgram, RefusedGroup};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -16,6 +17,10 @@ use tokio::sync::Notify;
 const SEARCH: Duration = Duration::from_secs(1);
 /// The maximum number of processes that the reports get for one file system.
 const LISTED_MAX: usize = 1000;
+/// How long the reports name a control group after its last refusal.
+const REFUSAL: Duration = Duration::from_secs(60);
+/// The maximum number of such groups.
+const REFUSED_MAX: usize = 4096;
 
 /// The bars of all mounts.
 #[derive(Default)]
@@ -29,11 +34,16 @@ pub(crate) struct MountBars {
 #[derive(Default)]
 struct Found {
     /// By file system.
-    programs: BTreeMap<String, Vec<BarredProgram>>,
+    programs: BTreeMap<String, Vec<Barred>>,
+    /// The time of the last refusal, by file system and control group.
+    refused: BTreeMap<(String, String), Duration>,
     sightings: Sightings,
     /// When the newest of the finished searches began, or an administrator lifted the bars.
     as_of: Duration,
 }
+
+/// A program with its control group.
+type Barred = (BarredProgram, Option<String>);
 
 impl MountBars {
     pub(super) fn add(&self, fs: &str, server: &Arc<Server>) {
@@ -58,6 +68,22 @@ impl MountBars {
         Sightings { lost_at: sightings.lost_at, units: std::mem::take(&mut sightings.units) }
     }
 
+    /// The barred processes, and the control groups that have got a refusal lately.
+    pub(super) fn broken(&self) -> (Vec<BrokenProgram>, Vec<RefusedGroup>) {
+        let (found, now, mut programs) = (self.found.lock(), units::now(), Vec::new());
+        for (fs, barred) in &found.programs {
+            for (BarredProgram { pid, command, reason, was_refused, .. }, control_group) in barred.iter().cloned() {
+                programs.push(BrokenProgram { fs: fs.clone(), pid, command, control_group, reason, was_refused });
+            }
+        }
+        let groups = found.refused.clone().into_iter().map(|((fs, control_group), at)| RefusedGroup {
+            fs,
+            control_group,
+            age_ms: now.saturating_sub(at).as_millis() as u64,
+        });
+        (programs, groups.collect())
+    }
+
     /// Keeps the result current. Never returns.
     pub(super) async fn follow(self: Arc<Self>) {
         loop {
@@ -71,11 +97,14 @@ impl MountBars {
             let (begun, mut programs) = (units::now(), BTreeMap::<_, Vec<_>>::new());
             let mut groups = Vec::new();
             for (fs, server) in self.servers() {
-                groups.extend(server.take_refused_groups());
+                groups.extend(server.take_refused_groups().into_iter().map(|group| (fs.clone(), group)));
                 programs.entry(fs).or_default().extend(server.barred().into_iter().map(describe));
             }
             let mut found = self.found.lock();
-            groups.iter().filter_map(|group| units::unit_of(group)).for_each(|unit| found.sightings.add(unit));
+            groups.iter().filter_map(|(_, group)| units::unit_of(group)).for_each(|unit| found.sightings.add(unit));
+            found.refused.retain(|_, at| begun.saturating_sub(*at) < REFUSAL);
+            let room = REFUSED_MAX.saturating_sub(found.refused.len());
+            found.refused.extend(groups.into_iter().take(room).map(|group| (group, begun)));
             found.replace(begun, programs);
         })
         .await;
@@ -83,22 +112,22 @@ impl MountBars {
 }
 
 impl Found {
-    fn replace(&mut self, begun: Duration, mut programs: BTreeMap<String, Vec<BarredProgram>>) {
+    fn replace(&mut self, begun: Duration, mut programs: BTreeMap<String, Vec<Barred>>) {
         if begun < self.as_of {
             return;
         }
-        programs.values().flatten().filter_map(|program| program.unit.as_ref()).for_each(|unit| self.sightings.add(unit));
+        programs.values().flatten().filter_map(|(program, _)| program.unit.as_ref()).for_each(|unit| self.sightings.add(unit));
         for programs in programs.values_mut() {
-            programs.sort_by_key(|program| (program.pid, !program.was_refused, program.reason));
-            programs.dedup_by_key(|program| program.pid);
+            programs.sort_by_key(|(program, _)| (program.pid, !program.was_refused, program.reason));
+            programs.dedup_by_key(|(program, _)| program.pid);
             programs.truncate(LISTED_MAX);
         }
         (self.programs, self.as_of) = (programs, begun);
     }
 }
 
-fn describe(program: fuse::BarredProgram) -> BarredProgram {
-    BarredProgram {
+fn describe(program: fuse::BarredProgram) -> Barred {
+    let described = BarredProgram {
         pid: program.pid,
         session: program.session,
         command: show_name(program.name.as_bytes()),
@@ -109,12 +138,13 @@ fn describe(program: fuse::BarredProgram) -> BarredProgram {
             fuse::BarReason::LostLock => BarReason::LostLock,
         },
         was_refused: program.was_refused,
-    }
+    };
+    (described, program.control_group)
 }
 
 impl Bars for MountBars {
     fn barred(&self, fs: &str) -> Vec<BarredProgram> {
-        self.found.lock().programs.get(fs).cloned().unwrap_or_default()
+        self.found.lock().programs.get(fs).into_iter().flatten().map(|(program, _)| program.clone()).collect()
     }
 
     fn lift(&self) {
@@ -122,5 +152,6 @@ impl Bars for MountBars {
         let mut found = self.found.lock();
         found.replace(units::now(), BTreeMap::new());
         found.sightings.units.clear();
+        found.refused.clear();
     }
 }

@@ -8,6 +8,7 @@ pub mod anchor;
 pub mod attacher;
 mod bars;
 pub mod binds;
+mod broken;
 mod crash;
 pub(crate) mod descriptors;
 pub mod holder;
@@ -68,6 +69,8 @@ struct State {
     /// Mounts that the daemon has yet to restore.
     missing: Vec<Remembered>,
     has_resumed: tokio::sync::watch::Sender<bool>,
+    /// Whether the daemon has tried to take over or replace each mount of its predecessor.
+    has_restored: bool,
     handover_failures: Vec<String>,
     /// Whether the previous daemon has left live mounts, and each of them has a holder.
     came_with_holders: bool,

@@ -89,6 +89,7 @@ impl Mounts {
             restoring.spawn(self.clone().revive_or_replace(held));
         }
         while restoring.join_next().await.is_some() {}
+        self.state.lock().has_restored = true;
     }
 
     /// The future is boxed because it is recursive: a mount that was restored may have to be restored again.

@@ -43,14 +43,66 @@ impl FileSystem {
         })
     }
 
+    /// The project on which a tenancy of a directory rests. All inodes below the directory must name it, or they would pass the fence.
+    ///
+    /// # Errors
+    /// `Invalid` if the directory has no such project; `Stale`, those of the disk.
+    pub fn project_for_tenant(&self, dir: Ino) -> BoxFuture<'_, Result<u32>> {
+        Box::pin(async move {
+            let (inode, accounts) = (self.for_look_up().inode(dir).await?, self.accounts().await?);
+            let is_own = |own: &Project| (own.dir, own.generation, own.is_dissolved) == (dir, inode.generation, false);
+            let own = accounts.iter().find(|(who, _)| *who == Who::Project(inode.project));
+            let is_inner = |(_, other): &(Who, Account)| {
+                other.project.is_some_and(|inner| inner.parent == inode.project && (other.used.files != 0 || !inner.is_marked))
+            };
+            match own.and_then(|(_, account)| account.project).filter(is_own) {
+                None => Err(FsError::Invalid("it has no quota of its own; see 'pulsar quota set'")),
+                Some(own) if !own.is_marked => Err(FsError::Invalid("its quota is not complete yet; try again")),
+                Some(_) if accounts.iter().any(is_inner) => {
+                    Err(FsError::Invalid("a directory inside it has a quota; see 'pulsar quota list' and 'pulsar quota remove'"))
+                }
+                Some(_) => Ok(inode.project),
+            }
+        })
+    }
+
+    /// A change of the marks would let inodes pass the fence of a tenancy.
+    fn require_no_tenant(&self, project: u32) -> Result<()> {
+        match self.disk().snapshots().tenancies.of(project) {
+            [] => Ok(()),
+            _ => Err(FsError::Invalid("the directory belongs to a volume that is in use; see 'pulsar volume list'")),
+        }
+    }
+
+    /// Whether a directory has no name in it.
+    pub fn has_no_names(&self, dir: Ino) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move {
+            let mut is_empty = true;
+            let mut note = |_| {
+                is_empty = false;
+                false
+            };
+            self.read_directory_unnoticed(dir, 2, &mut note, Detail::Attributes).await?;
+            Ok(is_empty)
+        })
+    }
+
+    /// Whether [`FileSystem::mark_projects`] has work.
+    pub fn has_unmarked(&self) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move {
+            Ok(self.accounts().await?.iter().any(|(_, account)| account.project.is_some_and(|project| !project.is_marked)))
+        })
+    }
+
     /// Gives a directory a project, which [`FileSystem::mark_projects`] must fill. Only one caller may change projects at a time,
     /// and it must finish all earlier markings first.
     ///
     /// # Errors
-    /// `Invalid` if projects would nest too deeply; `NoSpace`, `Stale`, those of the disk.
+    /// `Invalid` if projects would nest too deeply, or in one with a tenant; `NoSpace`, `Stale`, those of the disk.
     pub fn add_project(&self, dir: Ino) -> BoxFuture<'_, Result<u32>> {
         Box::pin(async move {
             let inode = self.inode(dir).await?;
+            self.require_no_tenant(inode.project)?;
             let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
             let mut inner_depth = 0;
             let mut id = 1;
@@ -73,6 +125,7 @@ impl FileSystem {
     /// Removes the limits of a project. [`FileSystem::mark_projects`] must then return its inodes to the project around it.
     pub fn dissolve_project(&self, id: u32) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
+            self.require_no_tenant(id)?;
             self.change_project(id, &|account, project| {
                 (account.limit, project.is_dissolved, project.is_marked) = (None, true, false);
             })

@@ -152,6 +152,10 @@ impl FileSystem {
             };
             let mut account = ledger.account(who).await?;
             account.settle(life, unsettled);
+            // A successor must not wait for the count. Until that ends, the account can exceed its limit by these shares.
+            if matches!(who, Who::Project(id) if self.disk().snapshots().tenancies.is_alone(life.0, id)) {
+                account.shares.retain(|(holder, _)| !self.disk().has_ended(*holder));
+            }
             let limit = ledger.limit_of(who, &account).await?;
             let room = account.grant(life, limit, need, nodes);
             if demand.is_limited && need.exceeds(room) {

@@ -5,7 +5,7 @@ use crate::ops::tests::{ROOT, fresh};
 use crate::planted::{self, Bug};
 use crate::testing::workload::{Workload, seeds};
 use crate::{Caller, FsError, NewNode, RenameFlags, SetAttributes};
-use cluster::config::{Cut, Life, Origin, Title};
+use cluster::config::{Access, Cut, Life, Origin, Standing, Tenancy, Term, Title};
 use cluster::{BLOCK_SIZE, Incarnation, NodeId};
 use parking_lot::Mutex;
 use sld::Kind;
@@ -471,4 +471,121 @@ async fn a_count_sees_the_old_projects() {
     nodes.project(dir).await;
     fs.count(&fs.disk().snapshots().all[0], &[], &|_| false, &mut |_, _, _| {}).await.unwrap();
     nodes.require_exact("marked during the count").await;
+}
+
+/// Grants the tenancy as the cluster would if all other nodes were down.
+fn grant(fs: &Fs, project: u32, access: Access) {
+    let (node, user) = (fs.disk().life().0, String::from("pod"));
+    let tenancy = Tenancy { node, dir: 0, user, access, standing: Standing::Held, term: Term::default() };
+    fs.memory().change_snapshots(|all| all.tenancies.grant(project, tenancy));
+}
+
+struct Program(Ino);
+
+impl crate::Author for Program {
+    fn object(&self) -> sld::ObjectId {
+        self.0.object()
+    }
+
+    fn may_commit(&self) -> bool {
+        true
+    }
+
+    fn replaces(&self, _ino: Ino, _generation: u64) {}
+
+    fn committed(&self, _objects: &[sld::ObjectId], _mark: sld::CommitMark) {}
+}
+
+/// With a snapshot, the commits take another way.
+#[tokio::test(start_paused = true)]
+async fn a_lost_tenancy_refuses_each_change() {
+    for has_snapshot in [false, true] {
+        let nodes = Nodes::new(2, 2048).await;
+        let (fs, root) = (nodes.get(0), nodes.get(0).root());
+        let dir = nodes.dir(root, "volume").await;
+        let project = nodes.project(dir).await;
+        let (inside, outside) = (file(&fs, 0, dir, "f").await.unwrap(), file(&fs, 0, root, "f").await.unwrap());
+        append(&fs, inside, 3).await.unwrap();
+        has_snapshot.then(|| fs.memory().cut(Title::default()));
+        [0, 1].into_iter().for_each(|node| grant(&nodes.get(node), project, Access::Exclusive));
+        let program = |node: usize, ino| {
+            let fs = nodes.get(node).for_call(None);
+            fs.act_for(Program(ino), None).map(|()| fs).unwrap()
+        };
+        let empty = SetAttributes { size: Some(0), ..SetAttributes::default() };
+        let results = [
+            append(&program(0, inside), inside, 1).await,
+            program(0, inside).write(inside, At::Offset(0), Payload::new(0, b"x"), false).await.map(drop),
+            program(0, inside).set_attributes(&ROOT, inside, empty).await.map(drop),
+            file(&program(0, dir), 0, dir, "new").await.map(drop),
+            program(0, dir).unlink(&ROOT, dir, b"f").await,
+            program(0, root).rename(&ROOT, root, b"f", dir, b"g", RenameFlags::default()).await.map(drop),
+            append(&fs.for_restore(), inside, 1).await,
+        ];
+        assert_eq!(results, [const { Err(FsError::Refused) }; 7]);
+        append(&program(0, outside), outside, 1).await.unwrap();
+        append(&program(1, inside), inside, 1).await.unwrap();
+        nodes.require_exact("fenced").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_quota_splits_a_tenancy() {
+    let nodes = Nodes::new(1, 2048).await;
+    let (fs, is_invalid) = (nodes.get(0), |error| matches!(error, FsError::Invalid(_)));
+    let outer = nodes.dir(fs.root(), "outer").await;
+    let inner = nodes.dir(outer, "inner").await;
+    let plain = nodes.dir(inner, "plain").await;
+    nodes.project(outer).await;
+    let project = nodes.project(inner).await;
+    for dir in [fs.root(), outer, plain] {
+        assert!(fs.project_for_tenant(dir).await.is_err_and(is_invalid));
+    }
+    assert_eq!(fs.project_for_tenant(inner).await, Ok(project));
+    grant(&fs, project, Access::Shared);
+    assert!(fs.add_project(plain).await.is_err_and(is_invalid) && fs.dissolve_project(project).await.is_err_and(is_invalid));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_exclusive_tenants_get_dead_shares() {
+    for (access, reaches_limit) in [(Access::Shared, false), (Access::Exclusive, true)] {
+        let nodes = Nodes::new(2, 2048).await;
+        let dir = nodes.dir(nodes.get(0).root(), "volume").await;
+        let project = nodes.project(dir).await;
+        nodes.limit(Who::Project(project), Some(200), None).await;
+        let ino = file(&nodes.get(0), 0, dir, "f").await.unwrap();
+        nodes.get(0).tend_shares(false).await.unwrap();
+        [0, 1].into_iter().for_each(|node| nodes.crash(node));
+        grant(&nodes.get(1), project, access);
+        assert_eq!(fill(&nodes.get(1), ino).await, Err(FsError::OverQuota));
+        assert_eq!(nodes.truth().await[&Who::Project(project)].blocks == 200, reaches_limit);
+        nodes.count(async {}).await;
+        nodes.require_exact("counted").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn accounts_go_with_their_last_snapshot() {
+    let nodes = Nodes::new(1, 2048).await;
+    let (fs, root) = (nodes.get(0), nodes.get(0).root());
+    let add = async |name| nodes.project(nodes.dir(root, name).await).await;
+    let left = async || {
+        fs.recall_shares().await.unwrap();
+        fs.forget_projects(&fs.dead_projects().await.unwrap()).await.unwrap();
+        let all = fs.accounts().await.unwrap().into_iter();
+        Vec::from_iter(all.filter_map(|(who, _)| if let Who::Project(id @ 1..) = who { Some(id) } else { None }))
+    };
+    let (live, seen) = (add("live").await, add("seen").await);
+    let cut = fs.memory().cut(Title::default());
+    let (_, dissolved, last) = (add("gone").await, add("dissolved").await, add("last").await);
+    fs.dissolve_project(dissolved).await.unwrap();
+    fs.mark_projects(&mut |_, _, _| {}).await.unwrap();
+    for name in ["seen", "gone", "last"] {
+        fs.rmdir(&ROOT, root, name.as_bytes()).await.unwrap();
+    }
+    assert_eq!(left().await, [live, seen, last]);
+    nodes.delete(cut).await;
+    assert_eq!(add("new").await, last + 1);
+    assert_eq!(left().await, [live, last + 1]);
+    nodes.require_exact("forgotten").await;
 }

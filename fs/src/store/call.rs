@@ -4,7 +4,7 @@
 //! that names an inode also says which generation it expects.
 //!
 //! An operation can wait for long, and its program can lose the right to change anything meanwhile. So each commit asks the
-//! call's [`Author`] first, and checks the role of the file system.
+//! call's [`Author`] first, and checks the role of the file system and the fences of lost tenancies.
 //!
 //! Invariant: a call never reads or changes another generation of an inode than the one that it expects. It expects nothing of
 //! the inodes that it finds by name.
@@ -13,7 +13,8 @@
 
 use super::inode::Ino;
 use crate::error::{FsError, Result};
-use cluster::config::{RoleChanges, Sites};
+use cluster::NodeId;
+use cluster::config::{RoleChanges, Snapshots};
 use parking_lot::Mutex;
 use sld::{CommitMark, ObjectId, Operation};
 use smallvec::SmallVec;
@@ -100,11 +101,13 @@ impl Call {
         if is_other { Err(FsError::Stale) } else { Ok(()) }
     }
 
-    /// Fails if the author or the role refuses a commit. Upkeep that an operation does for other objects always passes.
-    pub(crate) fn check_commit(&self, operation: &Operation, sites: &Sites) -> Result<()> {
+    /// Fails if the author, the role or a fence refuses a commit. Upkeep that an operation does for other objects always passes.
+    pub(crate) fn check_commit(&self, operation: &Operation, rules: &Snapshots, node: &dyn Fn() -> NodeId) -> Result<()> {
+        let is_fenced = operation.tenanted.iter().any(|(_, project)| rules.tenancies.fences(node(), *project));
         match self.author.get().filter(|author| operation.writes.iter().any(|w| w.object == author.object())) {
-            Some(author) if !author.may_commit() => Err(FsError::Refused),
-            Some(_) if !sites.lets_write(self.admitted.get().copied()) => Err(FsError::ReadOnly),
+            Some(author) if is_fenced || !author.may_commit() => Err(FsError::Refused),
+            Some(_) if !rules.sites.lets_write(self.admitted.get().copied()) => Err(FsError::ReadOnly),
+            None if is_fenced && self.is_restore => Err(FsError::Refused),
             _ => Ok(()),
         }
     }

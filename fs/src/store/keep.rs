@@ -95,13 +95,15 @@ impl Plan {
 }
 
 impl Transaction<'_> {
-    /// Gives the inodes of an operation their ages, and finds what it must keep and what it costs.
+    /// Gives the inodes of an operation their ages, notes their tenancies, and finds what it must keep and what it costs.
     pub(super) async fn survey(&self, operation: &mut Operation, snapshots: &Snapshots) -> Result<(Vec<Plan>, Vec<Transfer>)> {
         let owner = |write: &Write| match write.object {
             ObjectId::Inode(ino) if write.tag.kind != Kind::Super => Some(Ino(ino)),
             _ => None,
         };
         let (mut plans, mut transfers) = (Vec::new(), Vec::new());
+        let tenant = (!snapshots.tenancies.is_empty()).then(|| self.disk().life().0);
+        operation.tenanted.clear();
         for ino in BTreeSet::from_iter(operation.writes.iter().filter_map(owner)) {
             let last = operation.writes.iter().rev().find(|write| write.block == ino.block()).map(|write| write.content.clone());
             let is_new = self.has_allocated(ino.block());
@@ -109,6 +111,11 @@ impl Transaction<'_> {
             let new = if let Some(Content::Data(block)) = &last { Some(&block[..]) } else { None };
             if last.is_some() && snapshots.ledger.is_some() {
                 Transfer::add(&mut transfers, old.as_deref().and_then(Payer::of), new.and_then(Payer::of));
+            }
+            if let Some(node) = tenant {
+                let projects = old.as_deref().into_iter().chain(new).filter_map(Payer::of).map(|(payer, _)| payer.project);
+                let tenanted = projects.filter(|project| snapshots.tenancies.has(node, *project));
+                operation.tenanted.extend(tenanted.map(|project| (ino.object(), project)));
             }
             match old {
                 Some(block) => plans.extend(self.plan(operation, ino, block, snapshots).await?),

@@ -326,7 +326,7 @@ impl<'a> Transaction<'a> {
         let own = self.allocated.len();
         self.newest.clear();
         self.rebuild(&op, plans, snapshots.made).await?;
-        let rebuilt = std::mem::take(&mut self.op);
+        let rebuilt = Operation { tenanted: op.tenanted.clone(), ..std::mem::take(&mut self.op) };
         match self.submit(rebuilt, snapshots, transfers) {
             Err(FsError::Disk(DiskError::Outdated(_))) => {
                 self.allocated.drain(own..).for_each(|extent| self.disk.unalloc(extent));
@@ -337,7 +337,7 @@ impl<'a> Transaction<'a> {
     }
 
     fn submit(&self, mut op: Operation, snapshots: &Snapshots, transfers: Vec<Transfer>) -> Result<()> {
-        self.call.map_or(Ok(()), |call| call.check_commit(&op, &snapshots.sites))?;
+        self.call.map_or(Ok(()), |call| call.check_commit(&op, snapshots, &|| self.disk.life().0))?;
         (op.revision, op.is_of_service) = (snapshots.revision, self.call.is_some_and(Call::is_of_service));
         if self.links.is_some_and(|early| !early.can_link()) {
             return Err(FsError::Again);

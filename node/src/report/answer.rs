@@ -79,6 +79,10 @@ pub enum Answer {
     },
     /// The result of an order about streams.
     Transfer(super::transfer::TransferReport),
+    /// The tenancies of a file system.
+    Tenancies(super::tenancies::TenancyList),
+    /// The programs of this node that need a restart.
+    Broken(super::tenancies::Broken),
 }
 
 impl Answer {
@@ -99,7 +103,11 @@ impl Answer {
 
     /// Whether no answer follows this one.
     pub fn is_last(&self) -> bool {
-        !matches!(self, Answer::Event(_) | Answer::Progress { .. } | Answer::Note { .. } | Answer::Output { .. })
+        match self {
+            Answer::Event(_) | Answer::Progress { .. } | Answer::Note { .. } | Answer::Output { .. } => false,
+            Answer::Broken(broken) => !broken.more,
+            _ => true,
+        }
     }
 }
 

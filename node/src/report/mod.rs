@@ -13,4 +13,5 @@ pub mod size;
 pub mod snapshots;
 mod states;
 pub mod status;
+pub mod tenancies;
 pub mod transfer;

@@ -26,6 +26,8 @@ const RETRY: Duration = Duration::from_secs(15);
 const RETRY_MAX: Duration = Duration::from_secs(600);
 /// How long the holds of an incarnation outlast it. A mount survives a restart, and all work survives a short absence.
 const HOLDS_OUTLAST: Duration = Duration::from_secs(60);
+/// The interval between two searches for the accounts of removed directories.
+const FORGETTING: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Job {
@@ -36,6 +38,7 @@ enum Job {
     Count,
     Expire,
     Release,
+    Forget,
 }
 
 /// The passing snapshots whose daemons have ended.
@@ -56,7 +59,8 @@ fn ended_holders(config: &Config, id: FsId) -> Vec<Life> {
 }
 
 impl Job {
-    const ALL: [Job; 7] = [Job::Settle, Job::Schedule, Job::Abandon, Job::Sweep, Job::Count, Job::Expire, Job::Release];
+    const ALL: [Job; 8] =
+        [Job::Settle, Job::Schedule, Job::Abandon, Job::Sweep, Job::Count, Job::Expire, Job::Release, Job::Forget];
 
     fn is_due(self, node: &Node, config: &Config, id: FsId) -> bool {
         let snapshots = config.snapshots_of(id);
@@ -66,7 +70,7 @@ impl Job {
             Job::Schedule => snapshots.schedule.is_some(),
             Job::Abandon => !abandoned(config, snapshots).is_empty(),
             Job::Sweep => snapshots.unswept.is_some(),
-            Job::Count => snapshots.ledger.is_some(),
+            Job::Count | Job::Forget => snapshots.ledger.is_some(),
             Job::Expire => !expired(config, id, node.wall_seconds()).is_empty(),
             Job::Release => !ended_holders(config, id).is_empty(),
         }
@@ -86,6 +90,7 @@ impl Job {
             Job::Count => "count the quotas",
             Job::Expire => "delete the expired snapshots",
             Job::Release => "release the snapshots that a former daemon holds",
+            Job::Forget => "remove the accounts of removed directories",
         }
     }
 
@@ -123,6 +128,10 @@ impl Job {
                 }
                 let expired = expired(&node.config(), id, node.wall_seconds());
                 node.delete_aloud(id, expired, false, |list| format!("{name} has deleted its expired snapshots: {list}")).await
+            }
+            Job::Forget => {
+                sleep(FORGETTING).await;
+                if node.config().filesystems.contains_key(&id) { node.forget_accounts(id, &fs).await } else { Ok(()) }
             }
             Job::Release => {
                 let ended = ended_holders(&node.config(), id);

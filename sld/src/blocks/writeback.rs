@@ -151,6 +151,8 @@ struct Object {
     freed: Option<BlockNo>,
     /// Whether a service has changed the object since it was last clean.
     is_of_service: bool,
+    /// Its project, if it has changed under a tenancy since it was last clean.
+    tenancy: Option<u32>,
 }
 
 /// A group for a mirror. The shell must submit groups in the order in which they are returned.
@@ -421,6 +423,9 @@ impl WriteBack {
             {
                 object.is_of_service = true;
             }
+        }
+        for (object, project) in operation.tenanted {
+            self.objects.get_mut(&object).into_iter().for_each(|own| own.tenancy = Some(project));
         }
         if tied.len() > 1 {
             tied.retain(|object| self.objects.contains_key(object));

@@ -357,6 +357,10 @@ impl Disk for PulsarDisk {
         self.shared.state.lock().gate.life
     }
 
+    fn has_ended(&self, life: Life) -> bool {
+        self.shared.config().has_ended(life)
+    }
+
     fn compare(&self, blocks: Extent) -> BoxFuture<'_, Result<bool, DiskError>> {
         Box::pin(async move {
             let agree = self.shared.node.mirrors.compare(blocks.start, blocks.len).await.map_err(super::fetch::disk_error)?;

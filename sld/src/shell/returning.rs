@@ -59,6 +59,9 @@ pub enum Forfeit {
     /// See [`crate::Operation::is_of_service`].
     #[error("a service made the changes, and may run elsewhere by now")]
     Service,
+    /// See [`crate::Operation::tenanted`].
+    #[error("another node has taken over their volume")]
+    Tenancy,
     /// The versions have no copies for that snapshot.
     #[error("a snapshot was taken meanwhile")]
     Snapshot,
@@ -254,14 +257,23 @@ impl Returning<'_> {
                 disk.sets(config.filesystems.contains_key(&disk.fs), &|| self.step()).await.map_err(|_| Forfeit::Stalled)?;
             let (of_services, sets): (Vec<_>, Vec<_>) = sets.into_iter().partition(|set| set.is_of_service);
             proof.forfeit(Forfeit::Service, &of_services);
+            let (me, tenancies) = (self.node.cluster.local(), &config.snapshots_of(disk.fs).tenancies);
+            let is_evicted = |project: &u32| tenancies.fences(me, *project) && !self.has(Planted::IgnoresEvictions);
+            let (evicted, mut sets): (Vec<_>, Vec<_>) =
+                sets.into_iter().partition(|set| set.tenancies.iter().flatten().any(is_evicted));
+            proof.forfeit(Forfeit::Tenancy, &evicted);
             let reverts = config.safeguards.suspect.iter().chain(&config.safeguards.unacknowledged);
             let mut reverts = reverts.filter(|(_, epoch)| **epoch > before.epoch).filter_map(|(id, _)| config.mirrors.get(id));
             if !config.filesystems.contains_key(&disk.fs) || reverts.any(|mirror| mirror.fs == disk.fs) {
                 proof.forfeit(Forfeit::Reverted, &sets);
             } else if config.snapshots_of(disk.fs).made != before.snapshots_of(disk.fs).made && !self.has(Planted::IgnoresCuts) {
                 proof.forfeit(Forfeit::Snapshot, &sets);
-            } else if !sets.is_empty() && broken_locks.iter().all(|object| fs_of(&config, *object) != Some(disk.fs)) {
-                candidates.push((disk, sets));
+            } else {
+                // A lock may have guarded any change, except in a directory that this node has had for itself.
+                if broken_locks.iter().any(|object| fs_of(&config, *object) == Some(disk.fs)) {
+                    sets.retain(|set| set.tenancies.iter().all(|own| own.is_some_and(|own| tenancies.is_alone(me, own))));
+                }
+                candidates.extend((!sets.is_empty()).then_some((disk, sets)));
             }
         }
         Ok(candidates)

@@ -27,7 +27,7 @@ impl Sent {
         let class = if content == Content::Free { WriteClass::Metadata } else { WriteClass::FreshData };
         let object = ObjectId::Inode(self.tag.owner);
         let writes = vec![Write { block: blocks.start, len: blocks.len, object, content, tag, class, after: Vec::new() }];
-        let _ = self.disk.commit(Operation { writes, revision: self.disk.snapshots().revision, is_of_service: false });
+        let _ = self.disk.commit(Operation { writes, revision: self.disk.snapshots().revision, ..Operation::new() });
     }
 }
 

@@ -192,7 +192,7 @@ async fn the_hot_path_is_measured() {
     });
     let _t = disk.acquire(&[(inode(b), Mode::Exclusive)]).await.unwrap();
     time("commit over one block", 20_000, &mut |i| {
-        disk.commit(Operation { revision: 0, is_of_service: false, writes: vec![write(inode(b), b, i, vec![])] }).unwrap();
+        disk.commit(Operation { writes: vec![write(inode(b), b, i, vec![])], ..Operation::new() }).unwrap();
     });
     for k in 0..50u64 {
         disk.admit().await.unwrap();

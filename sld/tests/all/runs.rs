@@ -25,6 +25,7 @@ fn freeing_a_terabyte_takes_4097_groups() {
         Operation {
             revision: 0,
             is_of_service: false,
+            tenanted: Vec::new(),
             writes: vec![inode, Write { after: vec![After::Write(WriteId(0))], ..free }],
         },
         |_| false,
@@ -46,7 +47,7 @@ fn a_run_joins_its_inode() {
         wb.set_can_mix(can_mix);
         let after = vec![After::DataOf(ObjectId::Inode(1))];
         let inode = Write { class: WriteClass::Metadata, after, ..write(0, 1, Content::Data(ZEROS), 1) };
-        wb.commit(Instant(1), Operation { revision: 0, is_of_service: false, writes: vec![megabyte(), inode] }, |_| true);
+        wb.commit(Instant(1), Operation { writes: vec![megabyte(), inode], ..Operation::new() }, |_| true);
         wb.flush(&[FlushTarget::All]);
         let groups = wb.pump();
         assert_eq!(Vec::from_iter(groups.iter().map(|submitted| submitted.group.writes.len())), sizes);
@@ -57,12 +58,9 @@ fn a_run_joins_its_inode() {
 #[test]
 fn a_freed_run_is_never_written() {
     let mut wb = WriteBack::default();
-    wb.commit(Instant(1), Operation { revision: 0, is_of_service: false, writes: vec![megabyte()] }, |_| true);
-    let settled = wb.commit(
-        Instant(2),
-        Operation { revision: 0, is_of_service: false, writes: vec![write(256, 256, Content::Free, 0)] },
-        |_| true,
-    );
+    wb.commit(Instant(1), Operation { writes: vec![megabyte()], ..Operation::new() }, |_| true);
+    let settled =
+        wb.commit(Instant(2), Operation { writes: vec![write(256, 256, Content::Free, 0)], ..Operation::new() }, |_| true);
     assert!(settled.freed.len() == 256 && wb.is_empty());
 }
 
@@ -72,6 +70,7 @@ fn essential_flushes_skip_new_times() {
     let inode = |class| Operation {
         revision: 0,
         is_of_service: false,
+        tenanted: Vec::new(),
         writes: vec![Write { class, ..write(0, 1, Content::Data(ZEROS), 1) }],
     };
     wb.commit(Instant(1), inode(WriteClass::Times), |_| false);
@@ -96,7 +95,7 @@ fn overlapping_writes_reach_the_disk_in_order() {
             let (len, content) = choices[rng.below(4) as usize].clone();
             let write = write(index, len, content, step);
             wanted.extend((0..len).map(|n| (index + n, write.tag.nth(n))));
-            let operation = Operation { revision: 0, is_of_service: false, writes: vec![write.clone()] };
+            let operation = Operation { writes: vec![write.clone()], ..Operation::new() };
             let mut freed = wb.commit(Instant(1), operation, |block| !disk.contains_key(&block.index)).freed;
             assert!(
                 write.blocks().zip(0..).all(|(block, n)| wb.newest(block).unwrap_or(Content::Free) == write.content.part(n, 1))

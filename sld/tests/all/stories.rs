@@ -481,6 +481,7 @@ async fn freed_inodes_keep_tokens_while_dirty() {
         disk.commit(Operation {
             revision: 0,
             is_of_service: false,
+            tenanted: Vec::new(),
             writes: vec![free(own, vec![]), free(data, vec![After::Write(sld::WriteId(0))])],
         })
         .unwrap();
@@ -515,7 +516,7 @@ async fn freed_inodes_follow_their_entries() {
     soon(disk.flush(&[FlushTarget::All])).await.unwrap();
     let _tokens = disk.acquire(&[(inode(dir), Mode::Exclusive), (inode(file), Mode::Exclusive)]).await.unwrap();
     let free = Write { content: Content::Free, ..write(inode(file), file, 0, vec![After::Write(sld::WriteId(0))]) };
-    disk.commit(Operation { revision: 0, is_of_service: false, writes: vec![write(inode(dir), dir, 3, vec![]), free] }).unwrap();
+    disk.commit(Operation { writes: vec![write(inode(dir), dir, 3, vec![]), free], ..Operation::new() }).unwrap();
     soon(disk.flush(&[FlushTarget::Object(inode(dir))])).await.unwrap();
     assert!(!store.allocated().contains(&file));
     disk.check_invariants();

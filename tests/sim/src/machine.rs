@@ -13,13 +13,16 @@ pub(super) struct SimHost {
     pub wall: WallClock,
     /// The feature level of the installed program.
     pub level: Mutex<Level>,
+    /// The number of times that the machine has lost power.
+    pub boots: Mutex<u64>,
     rng: Mutex<Rng>,
     files: Mutex<BTreeMap<String, Vec<u8>>>,
 }
 
 impl SimHost {
     pub(super) fn new(rng: Rng) -> SimHost {
-        SimHost { wall: WallClock::default(), level: Level::OWN.into(), rng: rng.into(), files: Mutex::default() }
+        let (wall, level) = (WallClock::default(), Level::OWN.into());
+        SimHost { wall, level, boots: Mutex::default(), rng: rng.into(), files: Mutex::default() }
     }
 }
 
@@ -44,6 +47,10 @@ impl node::Host for SimHost {
 
     fn level(&self) -> Level {
         *self.level.lock()
+    }
+
+    fn boot(&self) -> u64 {
+        *self.boots.lock()
     }
 
     fn program_name(&self, _pid: u32) -> Option<Vec<u8>> {

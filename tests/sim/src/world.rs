@@ -490,6 +490,7 @@ impl World {
         self.cover("power off");
         tracing::info!("fault: power off n{}", node + 1);
         self.end(node, true);
+        *self.nodes[node].host.boots.lock() += 1;
         for device in self.nodes[node].bay.all() {
             device.disk.crash(self.rng.next_u64());
         }

@@ -23,6 +23,8 @@ pub struct TiedSet {
     pub freed: BTreeSet<ObjectId>,
     /// See [`crate::Operation::is_of_service`].
     pub is_of_service: bool,
+    /// The projects in which the objects have changed under a tenancy. `None` stands for those that have had none.
+    pub tenancies: BTreeSet<Option<u32>>,
 }
 
 impl TiedSet {
@@ -78,6 +80,7 @@ impl WriteBack {
                 set.freed.insert(v.object);
             }
             set.is_of_service |= self.is_of_service(v.object);
+            set.tenancies.insert(own.and_then(|own| own.tenancy));
         }
         sets.into_values().collect()
     }

@@ -169,7 +169,7 @@ pub(crate) fn write(object: ObjectId, block: BlockNo, fill: u64, after: Vec<Afte
 }
 
 pub(crate) fn one(w: Write) -> Operation {
-    Operation { revision: 0, is_of_service: false, writes: vec![w] }
+    Operation { writes: vec![w], ..Operation::new() }
 }
 
 /// Creates an object on a node, with a number in its block.

@@ -1,0 +1,44 @@
+//! Tells a client which programs of this node need a restart: those that have lost data, locks, a tenancy or their mount.
+//!
+//! Invariants: each report has the whole state, so a client that reconnects misses nothing. No report waits for the cluster.
+
+use super::Mounts;
+use node::Answers;
+use node::report::answer::Answer;
+use node::report::status::SCHEMA_VERSION;
+use node::report::tenancies::{Broken, LiveMount};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The interval between two looks for a change.
+const LOOK: Duration = Duration::from_millis(500);
+/// The longest silence, so that a client can tell a frozen daemon from a quiet one.
+const SILENCE_MAX: Duration = Duration::from_secs(4);
+
+impl Mounts {
+    fn broken(&self, more: bool) -> Broken {
+        let ((programs, refused_groups), tenancies) = (self.bars.broken(), self.node.fenced_tenancies());
+        let state = self.state.lock();
+        let mounts = state.live.values().map(|(mount, _)| LiveMount {
+            fs: mount.source().fs.to_owned(),
+            dir: mount.dir.clone(),
+            device: mount.device.clone(),
+        });
+        let (mounts, is_restoring) = (mounts.collect(), !state.has_restored);
+        Broken { schema_version: SCHEMA_VERSION, more, programs, refused_groups, tenancies, mounts, is_restoring }
+    }
+
+    /// Returns the last report. With `follow`, others precede it until the client disconnects.
+    pub(crate) async fn report_broken(&self, follow: bool, answers: &Answers) -> Answer {
+        let mut last: Option<(Instant, Broken)> = None;
+        while follow && !answers.is_closed() {
+            let now = self.broken(true);
+            if last.as_ref().is_none_or(|(sent, before)| *before != now || sent.elapsed() >= SILENCE_MAX) {
+                let _ = answers.send(Answer::Broken(now.clone())).await;
+                last = Some((Instant::now(), now));
+            }
+            tokio::time::sleep(LOOK).await;
+        }
+        Answer::Broken(self.broken(false))
+    }
+}

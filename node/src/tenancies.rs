@@ -1,0 +1,191 @@
+//! Takes and releases this node's tenancies, and ends those of earlier boots and of processes that have exited.
+//!
+//! Invariants:
+//! - An order returns only after this node's commits follow its result.
+//! - A tenancy ends only after the node has flushed. No later return can then bring changes into the successor's directory.
+//!
+//! Excludes: who may have one (`cluster::config`), and the fence (`fs` and `sld`).
+
+use crate::failure::{Context, Outcome, bail};
+use crate::node::{Answers, Node, find_fs};
+use crate::report::answer::Answer;
+use crate::report::events::Kind;
+use crate::report::status::{SCHEMA_VERSION, node_name};
+use crate::report::tenancies::{TenancyList, TenancyOrder, TenancyStatus};
+use cluster::config::{Command, Config, Level, PoolCommand, Standing, Tenancy, TenancyCommand, Term};
+use cluster::{FsId, VecSet};
+use fs::Ino;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The interval between two looks at the processes that have tenancies.
+const LOOK: Duration = Duration::from_secs(1);
+
+fn command(fs: FsId, command: TenancyCommand) -> Command {
+    Command::Pool(PoolCommand::Tenancies(fs, command))
+}
+
+impl Node {
+    /// Carries out an order for the tenancies of a file system.
+    pub async fn order_tenancies(&self, name: &str, order: TenancyOrder, answers: &Answers) -> Outcome<Answer> {
+        if order == TenancyOrder::List {
+            // Before this node is a member, it may know an old configuration.
+            if !self.was_member.load(std::sync::atomic::Ordering::Relaxed) {
+                self.until_member().await?;
+            }
+            return Ok(answer(self.tenancies(find_fs(&self.config(), name)?), Vec::new()));
+        }
+        self.unless_out(name, answers, Box::pin(self.change_tenancies(name, order))).await
+    }
+
+    /// The tenancies of a file system, as far as this node knows them.
+    pub fn tenancies(&self, fs: FsId) -> Vec<TenancyStatus> {
+        let config = self.config();
+        let all = config.snapshots_of(fs).tenancies.all().filter(|own| config.nodes.contains_key(&own.node));
+        all.map(|own| self.describe_tenancy(&config, own)).collect()
+    }
+
+    /// This node's tenancies that have a fence, each with its file system.
+    pub fn fenced_tenancies(&self) -> Vec<(String, TenancyStatus)> {
+        let (config, mut fenced) = (self.config(), Vec::new());
+        for (id, info) in &config.filesystems {
+            let own = self.own_tenancies(&config, *id).filter(|own| own.standing != Standing::Held);
+            fenced.extend(own.map(|own| (info.name.clone(), self.describe_tenancy(&config, own))));
+        }
+        fenced
+    }
+
+    fn own_tenancies<'a>(&self, config: &'a Config, fs: FsId) -> impl Iterator<Item = &'a Tenancy> + use<'a> {
+        let me = self.cluster.local();
+        config.snapshots_of(fs).tenancies.all().filter(move |own| own.node == me)
+    }
+
+    fn describe_tenancy(&self, config: &Config, tenancy: &Tenancy) -> TenancyStatus {
+        let Tenancy { node, dir, ref user, access, standing, .. } = *tenancy;
+        let (is_here, is_up) = (node == self.cluster.local(), config.nodes.get(&node).is_some_and(|info| info.up));
+        TenancyStatus { dir, node: node_name(config, node), is_here, is_up, user: user.clone(), access, standing }
+    }
+
+    async fn change_tenancies(&self, name: &str, order: TenancyOrder) -> Outcome<Answer> {
+        let (id, node, mut in_the_way) = (find_fs(&self.config(), name)?, self.cluster.local(), Vec::new());
+        let shown = match order {
+            TenancyOrder::Take { dir, user, access, pid } => {
+                if self.config().level < Level::TENANCIES {
+                    self.require(Level::TENANCIES).await?;
+                }
+                let project = self.filesystem(name).await?.1.project_for_tenant(Ino(dir)).await;
+                let project = project.context(|| "cannot take the directory".into())?;
+                let new = Tenancy { node, dir, user, access, standing: Standing::Held, term: self.term_of(pid).await? };
+                in_the_way = self.take_tenancy(id, project, &new).await?;
+                Some(dir)
+            }
+            TenancyOrder::Lift { dir, user } => {
+                self.propose(command(id, TenancyCommand::Lift(node, dir, user))).await?;
+                self.follow_revision(id).await;
+                Some(dir)
+            }
+            // No node can have a tenancy yet, and an older one would not know the command.
+            TenancyOrder::Release { .. } if self.config().level < Level::TENANCIES => None,
+            TenancyOrder::Release { dir, user } => {
+                self.end_tenancies(id, TenancyCommand::Release(node, dir, user)).await?;
+                None
+            }
+            TenancyOrder::List => None,
+        };
+        Ok(answer(self.tenancies(id).into_iter().filter(|own| Some(own.dir) == shown).collect(), in_the_way))
+    }
+
+    async fn term_of(&self, pid: Option<u32>) -> Outcome<Term> {
+        let mut term = Term { boot: self.host.boot(), process: None };
+        if let Some(pid) = pid {
+            let Some(start) = self.host.start_of(pid).await else { bail!("pulsard sees no process {pid}") };
+            term.process = Some((pid, start));
+        }
+        Ok(term)
+    }
+
+    /// Returns the tenancies that are in the way.
+    async fn take_tenancy(&self, id: FsId, project: u32, new: &Tenancy) -> Outcome<Vec<TenancyStatus>> {
+        let is_granted = |own: &Tenancy| {
+            own.has_tenant_of(new) && (own.access, own.term) == (new.access, new.term) && own.standing != Standing::Lost
+        };
+        loop {
+            let config = self.config();
+            if config.snapshots_of(id).tenancies.of(project).iter().any(is_granted) {
+                self.follow_revision(id).await;
+                return Ok(Vec::new());
+            }
+            let others = config.in_the_way(id, project, new);
+            if !others.is_empty() {
+                return Ok(others.into_iter().map(|other| self.describe_tenancy(&config, other)).collect());
+            }
+            let (take, mut after) = (command(id, TenancyCommand::Take(project, new.clone())), (*config).clone());
+            after.apply(&take);
+            if !self.has_room_for(&after).await && self.has_room_for(&config).await {
+                bail!(
+                    "the disks have no room for a further tenancy in their copy of the configuration; use disks of 4 GiB or more"
+                );
+            }
+            self.propose(take).await?;
+        }
+    }
+
+    /// Waits until this node's commits follow the newest tenancies, and flushes the earlier ones.
+    async fn follow_revision(&self, id: FsId) {
+        self.sld.disk(id).catch_up(self.config().snapshots_of(id).revision).await;
+    }
+
+    async fn end_tenancies(&self, id: FsId, end: TenancyCommand) -> Outcome<()> {
+        self.follow_revision(id).await;
+        self.commit(command(id, end)).await?;
+        self.follow_revision(id).await;
+        Ok(())
+    }
+
+    async fn is_over(&self, term: Term) -> bool {
+        match term.process {
+            _ if term.boot != self.host.boot() => true,
+            Some((pid, start)) => self.host.start_of(pid).await != Some(start),
+            None => false,
+        }
+    }
+
+    /// Ends the tenancies whose terms are over, and reports lost ones, until the node stops.
+    pub(crate) async fn follow_tenancies(self: Arc<Self>) {
+        let (mut views, mut told) = (self.cluster.view(), VecSet::new());
+        loop {
+            let view = views.borrow_and_update().clone();
+            let (mut lost, mut has_process) = (VecSet::new(), false);
+            for (id, info) in view.config.filesystems.iter().filter(|_| view.member) {
+                let mut terms = VecSet::new();
+                for own in self.own_tenancies(&view.config, *id) {
+                    terms.insert(own.term);
+                    let (key, is_current) = ((*id, own.dir, own.user.clone()), own.term.boot == self.host.boot());
+                    if own.standing == Standing::Lost && is_current && lost.insert(key.clone()) && !told.contains(&key) {
+                        let (user, fs) = (&own.user, &info.name);
+                        let text = format!("another node has taken the directory of {user:?} in {fs}; changes there fail here");
+                        self.events.add(Kind::Lost, true, text);
+                    }
+                }
+                for term in terms {
+                    has_process |= term.process.is_some();
+                    if self.is_over(term).await {
+                        // The cluster refuses this only if the file system is gone.
+                        let _ = self.end_tenancies(*id, TenancyCommand::Expire(view.me, term)).await;
+                    }
+                }
+            }
+            told = if view.member { lost } else { told };
+            tokio::select! {
+                biased;
+                changed = views.changed() => if changed.is_err() { return },
+                () = tokio::time::sleep(LOOK), if has_process => {}
+            }
+        }
+    }
+}
+
+fn answer(tenancies: Vec<TenancyStatus>, in_the_way: Vec<TenancyStatus>) -> Answer {
+    let is_fenced = tenancies.iter().any(|own| own.is_here && own.standing != Standing::Held);
+    Answer::Tenancies(TenancyList { schema_version: SCHEMA_VERSION, tenancies, in_the_way, is_fenced })
+}
