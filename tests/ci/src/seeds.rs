@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// The options, the first seed, and the number of seeds in `ci quick`, `ci` and `ci long`.
-const FIXED: [(&str, u64, [u64; 3]); 23] = [
+const FIXED: [(&str, u64, [u64; 3]); 24] = [
     ("", 1, [4, 5, 60]),
     ("--nodes 5", 1, [1, 1, 30]),
     ("--nodes 4 --reserved", 1, [1, 2, 20]),
@@ -26,6 +26,7 @@ const FIXED: [(&str, u64, [u64; 3]); 23] = [
     ("--mode absences --steps 4", 1, [3, 6, 200]),
     ("--mode absences --steps 4 --reserved", 301, [0, 2, 60]),
     ("--mode absences --steps 4 --nodes 5", 501, [0, 0, 60]),
+    ("--mode tenancies --steps 4", 1, [1, 3, 200]),
     ("--mode linear", 1, [2, 2, 30]),
     ("--mode linear --faults none", 1, [0, 3, 20]),
     ("--mode linear --nodes 5", 1, [0, 1, 10]),

@@ -33,6 +33,7 @@ pub mod stores;
 mod streams;
 pub mod sweep;
 mod taps;
+mod tenancies;
 mod terms;
 mod trim;
 #[cfg(test)]
@@ -83,6 +84,8 @@ pub enum Mode {
     Snapshots,
     /// Nodes are cut off with unwritten changes and locks. They must keep exactly what no other node has used.
     Absences,
+    /// Nodes fail while they have volumes. A fence must stand exactly where another node has taken one.
+    Tenancies,
 }
 
 /// A bug that is planted on purpose.
@@ -160,6 +163,10 @@ pub enum Planted {
     StaleSleepers,
     /// The collector takes early data for a leak.
     CollectedEarlyData,
+    /// A node does not learn that it has lost a tenancy.
+    MissingFences,
+    /// It keeps its unwritten changes in a volume that it has lost.
+    IgnoredEvictions,
 }
 
 impl Planted {
@@ -189,6 +196,7 @@ impl Planted {
             Planted::EarlyQuestions | Planted::IgnoredTies | Planted::FreeReads | Planted::IgnoredCuts => Mode::Absences,
             Planted::TrustedRestarts | Planted::SkippedWitnesses | Planted::RepeatedFrees => Mode::Absences,
             Planted::UnnotedRegions | Planted::OldMemory | Planted::ForgottenGrants => Mode::Absences,
+            Planted::MissingFences | Planted::IgnoredEvictions => Mode::Tenancies,
             _ => mode,
         };
         let steps = match mode {
@@ -196,7 +204,7 @@ impl Planted {
             _ if self == Planted::EndlessLease => 120,
             Mode::Exact => 200,
             Mode::Troupes => 10,
-            Mode::Absences => 4,
+            Mode::Absences | Mode::Tenancies => 4,
             Mode::Concurrent | Mode::Linear | Mode::Lasting | Mode::Services | Mode::Stores | Mode::Snapshots => 60,
         };
         let pooled = self == Planted::FalsePromises || matches!(mode, Mode::Services | Mode::Troupes);
@@ -274,8 +282,10 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
             options.regions = options.regions.map(|regions| regions * world::POOL_FACTOR);
         }
         // One run in five begins beside a node of version 0.2.0.
-        let needs_new_nodes =
-            matches!(plan.mode, Mode::Lasting | Mode::Stores | Mode::Troupes | Mode::Snapshots | Mode::Absences);
+        let needs_new_nodes = matches!(
+            plan.mode,
+            Mode::Lasting | Mode::Stores | Mode::Troupes | Mode::Snapshots | Mode::Absences | Mode::Tenancies
+        );
         if plan.seed % 5 == 4 && plan.planted.is_none() && !needs_new_nodes {
             options.level = cluster::config::Level::SHRINKING;
         }
@@ -319,6 +329,7 @@ async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
         Mode::Concurrent => concurrent::run(world, plan.steps, faults, plan.planted == Some(Planted::NoFsync), None).await?,
         Mode::Snapshots => snapshots::run(world, plan.seed, plan.steps, faults).await?,
         Mode::Absences => absences::run(world, plan.steps, faults).await?,
+        Mode::Tenancies => tenancies::run(world, plan.steps, faults).await?,
         Mode::Linear => linear::run(world, plan.steps, faults).await?,
         Mode::Lasting => lasting::run(world, faults).await?,
         // This run ends with a lost node, and the other modes check the layers below.

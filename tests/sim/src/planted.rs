@@ -3,7 +3,7 @@
 //! Excludes: those between the shared disk and what it calls (`taps`).
 
 use super::Planted;
-use cluster::config::{Applied, Command, Config, MemberState, PoolCommand, Step};
+use cluster::config::{Applied, Command, Config, MemberState, PoolCommand, Standing, Step, Tenancies};
 use cluster::transport::{PathFault, Receipt};
 use cluster::{
     BoxFuture, Channel, Cluster, DiskId, Epoch, Incarnation, Instant, Layer, Message, NodeId, PeerWatcher, ProposeError,
@@ -20,6 +20,7 @@ pub(super) fn cluster(bug: Option<Planted>, inner: Arc<dyn Cluster>) -> Arc<dyn 
         Some(bug @ (Planted::HastyRecovery | Planted::HastyCopies | Planted::UnclearedAreas | Planted::RestartingResyncs)) => {
             Arc::new(Wrapped::lying(inner, bug))
         }
+        Some(bug @ Planted::MissingFences) => Arc::new(Wrapped::lying(inner, bug)),
         _ => inner,
     }
 }
@@ -77,6 +78,7 @@ pub(super) fn in_disk(bug: Option<Planted>) -> Option<sld::absence::Planted> {
         Planted::IgnoredCuts => Some(sld::absence::Planted::IgnoresCuts),
         Planted::StaleSleepers => Some(sld::absence::Planted::HidesOverwrites),
         Planted::CollectedEarlyData => Some(sld::absence::Planted::UnbarredSearches),
+        Planted::IgnoredEvictions => Some(sld::absence::Planted::IgnoresEvictions),
         _ => None,
     }
 }
@@ -114,6 +116,13 @@ fn lie(bug: Planted, view: &View) -> Arc<View> {
     match bug {
         Planted::HastyRecovery => view.recovered = Layer::Fs,
         Planted::UnclearedAreas => Arc::make_mut(&mut view.config).disks.values_mut().for_each(|disk| disk.waste.clear()),
+        Planted::MissingFences => {
+            for own in Arc::make_mut(&mut view.config).snapshots.values_mut() {
+                if own.tenancies.all().any(|tenancy| (tenancy.node, tenancy.standing) == (view.me, Standing::Lost)) {
+                    own.tenancies = Tenancies::default();
+                }
+            }
+        }
         Planted::RestartingResyncs => {
             // Both epochs mean the whole copy, but a resync keeps its place only while they stay the same.
             let config = Arc::make_mut(&mut view.config);
