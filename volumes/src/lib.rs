@@ -3,7 +3,7 @@
 //! - `store` creates, clones, resizes and removes volumes.
 //! - `binds` gives them to the containers of this node, each with a tenancy.
 //! - `heal` binds again after a stop of the daemon, and restarts broken containers.
-//! - `serve` is the driver's process. It runs one part for each product.
+//! - `serve` is the driver's process. It runs one part for each product: `docker` and [`kubernetes`].
 //!
 //! The crate works through a mount, with plain threads. It reaches the daemon only through [`Daemon`].
 //!
@@ -16,6 +16,7 @@ mod dir;
 mod docker;
 mod error;
 mod heal;
+pub mod kubernetes;
 mod names;
 mod serve;
 mod socket;

@@ -5,7 +5,7 @@
 use crate::binds::Client;
 use crate::dir::if_there;
 use crate::heal::Round;
-use crate::{Barred, Bind, Broken, Context, Error, Kind, PartReport, Report, Result, Volumes, clock, docker};
+use crate::{Barred, Bind, Broken, Context, Error, Kind, PartReport, Report, Result, Volumes, clock, docker, kubernetes};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use std::time::Duration;
 type Start = fn(&Arc<Volumes>, &str) -> Result<Box<dyn Part>>;
 
 /// Each part runs while the cluster has the setting of its name.
-const PARTS: &[(&str, Start)] = &[("docker", docker::start)];
+const PARTS: &[(&str, Start)] = &[("docker", docker::start), ("kubernetes", kubernetes::start)];
 
 /// The pause of each thread.
 const STEP: Duration = Duration::from_secs(1);

@@ -134,8 +134,9 @@ impl<'a> Round<'a> {
 
     fn regain_one(&mut self, record: &Record, dir: u64) -> Result<()> {
         let (daemon, Bind { handle, access, .. }) = (&self.volumes.daemon, &record.bind);
-        let users =
-            || Ok(Vec::from_iter(containers::find(std::slice::from_ref(record))?.into_iter().filter(|own| own.uses(record))));
+        let users = || {
+            Result::Ok(Vec::from_iter(containers::find(std::slice::from_ref(record))?.into_iter().filter(|own| own.uses(record))))
+        };
         if !users()?.iter().all(|container| self.may_restart(container)) {
             return Err(Error::new(Kind::InUse, "another node has used the volume; stop its containers here"));
         }

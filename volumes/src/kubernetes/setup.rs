@@ -1,0 +1,89 @@
+//! The objects that an administrator gives to Kubernetes, as JSON for `kubectl apply`.
+
+pub use super::objects::FINALIZER;
+use super::objects::{Claimed, SNAPSHOT_GROUP};
+use super::{DRIVER, invalid};
+use crate::{Handle, Result, Volumes};
+use serde_json::{Value, json};
+
+/// The name of the classes, of the service account, and of its secret and its role.
+pub const NAME: &str = "pulsar";
+/// The namespace of the service account.
+pub const NAMESPACE: &str = "kube-system";
+/// The annotation that makes a storage class the default.
+pub const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
+/// The version of the API of VolumeSnapshots.
+pub const SNAPSHOT_API: &str = "snapshot.storage.k8s.io/v1";
+/// The capacity of a volume without a limit.
+const UNLIMITED_BYTES: u64 = 1 << 50;
+
+/// Joins objects into one.
+#[must_use]
+pub fn list(items: &[Value]) -> Value {
+    json!({"apiVersion": "v1", "kind": "List", "items": items})
+}
+
+/// All that the driver needs in Kubernetes.
+#[must_use]
+pub fn objects(is_default_class: bool, has_snapshots: bool) -> Vec<Value> {
+    let rule =
+        |group: &str, resource: &str, verbs: &[&str]| json!({"apiGroups": [group], "resources": [resource], "verbs": verbs});
+    let mut rules = vec![
+        rule("", "persistentvolumes", &["list", "watch", "create", "patch", "delete"]),
+        rule("", "persistentvolumeclaims", &["get", "list", "watch"]),
+        rule("", "persistentvolumeclaims/status", &["patch"]),
+        rule("", "events", &["create"]),
+        rule("storage.k8s.io", "storageclasses", &["get"]),
+    ];
+    let (named, mut all) = (json!({"name": NAME}), Vec::new());
+    if has_snapshots {
+        rules.push(rule(SNAPSHOT_GROUP, "volumesnapshots", &["get"]));
+        rules.push(rule(SNAPSHOT_GROUP, "volumesnapshotcontents", &["list", "watch", "patch"]));
+        rules.push(rule(SNAPSHOT_GROUP, "volumesnapshotcontents/status", &["patch"]));
+        all.push(json!({"apiVersion": SNAPSHOT_API, "kind": "VolumeSnapshotClass", "metadata": named, "driver": DRIVER, "deletionPolicy": "Delete"}));
+    }
+    let class = if is_default_class { json!({"name": NAME, "annotations": {DEFAULT_CLASS: "true"}}) } else { named.clone() };
+    let (storage, rbac) = ("storage.k8s.io/v1", "rbac.authorization.k8s.io/v1");
+    all.extend([
+        json!({
+            "apiVersion": storage, "kind": "CSIDriver", "metadata": {"name": DRIVER},
+            "spec": {"attachRequired": false, "podInfoOnMount": true, "fsGroupPolicy": "File"},
+        }),
+        json!({"apiVersion": storage, "kind": "StorageClass", "metadata": class, "provisioner": DRIVER, "allowVolumeExpansion": true}),
+        json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": NAME, "namespace": NAMESPACE}}),
+        json!({
+            "apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/service-account-token",
+            "metadata": {"name": NAME, "namespace": NAMESPACE, "annotations": {"kubernetes.io/service-account.name": NAME}},
+        }),
+        json!({"apiVersion": rbac, "kind": "ClusterRole", "metadata": named, "rules": rules}),
+        json!({
+            "apiVersion": rbac, "kind": "ClusterRoleBinding", "metadata": named,
+            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": NAME},
+            "subjects": [{"kind": "ServiceAccount", "name": NAME, "namespace": NAMESPACE}],
+        }),
+    ]);
+    all
+}
+
+/// A PersistentVolume for each volume that a claim has had. It waits for a new claim of that name.
+///
+/// All have the policy `Retain`, because the old Kubernetes may still use them.
+pub fn export(volumes: &Volumes, filesystems: &[String]) -> Result<Vec<Value>> {
+    let mut all = Vec::new();
+    for fs in filesystems {
+        all.extend(volumes.list(fs)?.into_iter().filter_map(|(name, spec)| Some((Claimed::of(&spec)?, name, spec.size_bytes))));
+    }
+    if all.is_empty() {
+        return invalid(format!("no claim has a volume in {}", filesystems.join(" or ")));
+    }
+    all.sort_by_key(|(claimed, ..)| std::cmp::Reverse((!claimed.is_pending, claimed.since.clone())));
+    let mut taken = std::collections::BTreeSet::new();
+    let export = |(mut claimed, name, size): (Claimed, crate::Name, Option<u64>)| {
+        // An older volume of the same claim keeps its uid, so Kubernetes shows it as released.
+        if taken.insert((claimed.namespace.clone(), claimed.claim.clone())) {
+            claimed.uid.clear();
+        }
+        claimed.volume(name.name(), &Handle::Volume(name.clone()), size.unwrap_or(UNLIMITED_BYTES), true)
+    };
+    Ok(all.into_iter().map(export).collect())
+}
