@@ -3,8 +3,10 @@
 use crate::control::server::Handler;
 use crate::control::{MkfsOrder, Request};
 use crate::disks::prepare::{Tell, Wanted};
+use crate::monitor::Quotas;
 use crate::mounts::Mounts;
 use crate::timeouts;
+use crate::volumes::Volumes;
 use cluster::{BoxFuture, DiskId};
 use consensus::shell::state::TOKEN_LIFETIME;
 use linux::socket::Peer;
@@ -38,6 +40,8 @@ pub(crate) struct Commands {
     /// Set when a command asks the daemon to stop.
     pub(crate) stop: watch::Sender<bool>,
     pub(crate) join_tokens: JoinTokens,
+    pub(crate) quotas: Quotas,
+    pub(crate) volumes: Volumes,
 }
 
 impl Handler for Commands {
@@ -58,6 +62,7 @@ fn tell(answers: &Answers) -> Tell {
 impl Commands {
     async fn answer(self: &Arc<Self>, request: Request, fd: Option<OwnedFd>, answers: &Answers) -> Outcome<Answer> {
         self.guard_services(&request).await?;
+        Box::pin(self.guard_volumes(&request)).await?;
         match request {
             Request::Ping | Request::KnowsHiddenRoots => Ok(Answer::done("")),
             Request::Status => Ok(Answer::Status(Box::new(self.status().await))),
@@ -143,6 +148,7 @@ impl Commands {
             Request::Losses => Ok(Answer::Losses(self.node.all_losses().await)),
             Request::AcknowledgeLosses => self.node.acknowledge_losses().await.map(Answer::done),
             Request::Services(order) => Box::pin(self.services.carry_out(order, answers)).await,
+            Request::Volumes(order) => Box::pin(self.order_volumes(order, answers)).await,
             Request::Snapshots(fs, order) => Box::pin(self.node.order_snapshots(&fs, order, answers)).await,
             Request::Quotas(fs, order) => Box::pin(self.node.order_quotas(&fs, order, answers)).await,
             Request::Transfer(order) => Box::pin(self.transfer(order, fd, answers)).await,
@@ -180,8 +186,12 @@ impl Commands {
 
     /// The report of all layers.
     pub(crate) async fn status(&self) -> Status {
-        let (mut status, services) = tokio::join!(self.node.status(self.mounts.list()), self.services.overview());
+        let (mut status, services, (volumes, drivers)) =
+            tokio::join!(self.node.status(self.mounts.list()), self.services.overview(), Box::pin(self.volumes_overview()));
         services.add_to(&mut status);
+        if status.current {
+            node::report::volumes::add_to(&mut status, volumes, drivers);
+        }
         timeouts::report(status)
     }
 

@@ -4,6 +4,7 @@
 //! - [`control`] carries the commands of this machine to the daemon, and `commands` handles them.
 //! - [`disks`] opens the devices, and [`mounts`] serves the mounts and lets them outlive the daemon.
 //! - `monitor` serves the status page and the metrics.
+//! - [`volumes`] keeps the driver for Docker and Kubernetes running.
 //! - `units` restarts the systemd units whose programs a loss has barred.
 
 pub mod address;
@@ -24,6 +25,7 @@ pub mod settings;
 mod timeouts;
 pub mod transfer;
 mod units;
+pub mod volumes;
 pub mod warnings;
 mod watchdog;
 

@@ -115,6 +115,10 @@ pub struct Settings {
     /// The systemd units that the daemon restarts when a loss bars their programs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub restart_units: Vec<UnitPattern>,
+    /// The socket of the plugin for Docker; `None` for the place at which Docker looks.
+    pub docker_socket: Option<PathBuf>,
+    /// The kubelet's directory; `None` for that of a known distribution.
+    pub kubelet_dir: Option<PathBuf>,
     /// Accepted from files of older versions, without effect. The timing belongs to the cluster, and is fixed when the cluster
     /// is created.
     #[serde(default, skip_serializing)]
@@ -261,6 +265,8 @@ mod tests {
             http: Some("::1".to_owned().try_into().unwrap()),
             allow: vec!["www-data".into()],
             restart_units: vec!["db@*".to_owned().try_into().unwrap()],
+            docker_socket: Some("/run/plugin.sock".into()),
+            kubelet_dir: None,
             timings: None,
             disks: vec![DiskSetting { path: "/dev/sdb".into() }],
         };

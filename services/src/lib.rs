@@ -40,6 +40,7 @@ pub mod programs;
 mod reason;
 mod report;
 mod safety;
+mod shared;
 pub mod shell;
 pub mod spec;
 mod store;

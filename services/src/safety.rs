@@ -42,6 +42,13 @@ fn safest(config: &Config) -> (u8, Option<String>) {
     most.map_or((1, None), |(id, fs)| (fs.copies, config.placement.spreads.get(id).cloned()))
 }
 
+/// The copies and the spread of a new file system.
+pub(crate) fn wanted(config: &Config) -> (u8, Option<String>) {
+    let with_disks: BTreeSet<_> = config.disks.keys().filter_map(|disk| config.node_of(*disk)).collect();
+    let (copies, spread) = safest(config);
+    (copies.max(with_disks.len().min(COPIES_MIN.into()) as u8), spread)
+}
+
 /// The number of copies that the nodes which are up can hold.
 fn copies_max(config: &Config) -> u8 {
     let nodes = config.disks.keys().filter(|disk| config.serves(**disk)).filter_map(|disk| config.node_of(*disk));
@@ -84,11 +91,8 @@ impl Services {
         if let Some((id, _)) = config.fs_named(name).filter(|(_, fs)| fs.formatted) {
             return Ok(id);
         }
-        let with_disks: BTreeSet<_> = config.disks.keys().filter_map(|disk| config.node_of(*disk)).collect();
-        let (copies, spread) = safest(&config);
-        let copies = copies
-            .max(with_disks.len().min(COPIES_MIN.into()) as u8)
-            .max(config.fs_named(FS_NAME).map_or(0, |(_, fs)| fs.copies));
+        let (copies, spread) = wanted(&config);
+        let copies = copies.max(config.fs_named(FS_NAME).map_or(0, |(_, fs)| fs.copies));
         // After the loss of most machines, the services must come back before new machines do.
         let possible = copies.min(copies_max(&config));
         let made = self.node.mkfs(name, possible, Space::Pooled(limit), spread.filter(|_| possible == copies)).await;

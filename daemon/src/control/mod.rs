@@ -231,6 +231,8 @@ pub enum Request {
     Snapshots(String, SnapshotOrder),
     /// Change or report the quotas of the file system with this name.
     Quotas(String, QuotaOrder),
+    /// Change or report what the drivers of the volumes share.
+    Volumes(node::report::volumes::VolumeOrder),
     /// Read the setting `allow` again.
     RenewConsent,
     /// Flush all data that programs on this node have written.

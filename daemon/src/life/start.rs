@@ -12,6 +12,7 @@ use crate::mounts::restart::{Handed, Inherited};
 use crate::mounts::{Held, Mounts, loss_notes};
 use crate::process::{Process, pid_files};
 use crate::settings::Settings;
+use crate::volumes::Volumes;
 use crate::{consent, hooks, monitor, units, warnings};
 use consensus::shell::launch::{self, Running};
 use consensus::shell::state::{self, StateDir};
@@ -87,6 +88,8 @@ pub(super) async fn start(
     let restore = restore(&commands, &settings, left);
     node.spawn(commands.clone().follow_leavers());
     node.spawn(commands.clone().follow_replicas());
+    node.spawn(commands.clone().follow_volumes());
+    node.spawn(commands.clone().keep_driver());
     Ok(Some(Daemon { server, commands, running, settings, stopped, restore }))
 }
 
@@ -212,6 +215,8 @@ fn commands(
         config: config.to_path_buf(),
         stop: watch::Sender::new(false),
         join_tokens: join_tokens(running.clone()),
+        quotas: monitor::Quotas::default(),
+        volumes: Volumes::new(settings),
     })
 }
 

@@ -102,6 +102,8 @@ fn put_aside(config: &Path, settings: &Settings) -> Outcome<()> {
     let state = state::put_aside(&settings.state_dir).context(|| "cannot move this node's state aside".into())?;
     // The machine may join another cluster, where these node ids mean other nodes.
     let _ = std::fs::rename(settings.state_dir.join(RECORD_FILE), state.join(RECORD_FILE));
+    // The driver ends without this file, which can hold a token of Kubernetes.
+    let _ = std::fs::remove_file(crate::volumes::Driver::of(settings).settings);
     let mut name = config.as_os_str().to_owned();
     name.push(".removed");
     std::fs::rename(config, &name).context(|| format!("cannot rename {}", config.display()))?;

@@ -121,6 +121,14 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
         }
         out.counter("seat_starts_total", "The starts of the service on all nodes.", &labels, service.starts);
     }
+    for volume in &status.volumes {
+        let labels = [cluster, ("fs", &volume.fs), ("volume", &volume.name)];
+        out.gauge("volume_used_bytes", "The space of the volume's files.", &labels, volume.used_bytes);
+        if let Some(size) = volume.size_bytes {
+            out.gauge("volume_size_bytes", "The limit on that space.", &labels, size);
+        }
+        out.gauge("volume_nodes", "The nodes that use the volume.", &labels, volume.nodes.len() as u64);
+    }
     for fs in &status.filesystems {
         let labels = [cluster, ("fs", &fs.name)];
         out.gauge("fs_size_bytes", "The usable size.", &labels, fs.size_bytes);

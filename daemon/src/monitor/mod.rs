@@ -9,6 +9,8 @@ mod http;
 mod metrics;
 mod quotas;
 
+pub(crate) use quotas::Quotas;
+
 use crate::address;
 use crate::commands::Commands;
 use crate::control::Request;
@@ -22,7 +24,7 @@ use node::report::events::{Event, Kind};
 use node::report::quotas::QuotaOrder;
 use node::report::status::Status;
 use node::{Answers, Node};
-use quotas::{Fullest, Quotas};
+use quotas::Fullest;
 use serde::Serialize;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -67,13 +69,12 @@ struct Page<'a> {
 struct Monitor {
     commands: Arc<Commands>,
     last: Mutex<Option<Arc<Snapshot>>>,
-    quotas: Quotas,
 }
 
 /// Serves readers until the node stops.
 pub(super) fn start(commands: &Arc<Commands>, settings: &Settings) {
     let node = &commands.node;
-    let monitor = Arc::new(Monitor { commands: commands.clone(), last: Mutex::default(), quotas: Quotas::default() });
+    let monitor = Arc::new(Monitor { commands: commands.clone(), last: Mutex::default() });
     match Server::bind_public(&settings.control) {
         Ok(server) => {
             let monitor = monitor.clone();
@@ -151,9 +152,9 @@ impl Monitor {
         last.insert(Arc::new(snapshot)).clone()
     }
 
-    /// `pulsar status` does not wait for the quotas, so they are no part of the snapshot.
+    /// `pulsar status` waits only for the quotas of volumes, so the others are no part of the snapshot.
     async fn with_quotas(&self) -> (Arc<Snapshot>, Fullest) {
-        let (snapshot, quotas) = tokio::join!(self.snapshot(), self.quotas.fullest(&self.commands.node));
+        let (snapshot, quotas) = tokio::join!(self.snapshot(), self.commands.quotas.fullest(&self.commands.node));
         let quotas = if snapshot.status.current { quotas } else { Fullest::new() };
         (snapshot, quotas)
     }
@@ -186,7 +187,8 @@ impl Handler for Monitor {
             let answer = match request {
                 Request::Status => Answer::Status(Box::new(self.snapshot().await.status.clone())),
                 Request::Quotas(fs, QuotaOrder::List(only)) => {
-                    let list = self.quotas.of_user(&self.commands.node, &self.commands.mounts.list(), &peer, &fs, only).await;
+                    let list =
+                        self.commands.quotas.of_user(&self.commands.node, &self.commands.mounts.list(), &peer, &fs, only).await;
                     list.map_or_else(|failure| Answer::error(failure.message), Answer::Quotas)
                 }
                 _ => Answer::error("this command needs root; try with sudo"),

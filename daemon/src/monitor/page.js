@@ -5,6 +5,7 @@ const TIMEOUT_MS = 5000;
 const SLOW_MS = 100;
 const WORK_ROWS = 8;
 const QUOTA_ROWS = 5;
+const VOLUME_ROWS = 20;
 const QUOTA_WARNING = 0.9;
 const CAUSES = {
   tokens: "Nodes wait for each other. Give each node its own files and directories if you can.",
@@ -153,6 +154,15 @@ function fullest(quotas) {
   return rows.length ? [...table(["File system", "Account", "Full", "Space", "Files"], rows), hint] : [];
 }
 
+function volumes(all) {
+  const part = ({ used_bytes, size_bytes }) => (size_bytes ? used_bytes / size_bytes : 0);
+  const row = ({ fs, name, used_bytes, size_bytes, nodes }) =>
+    [name, fs, size_bytes ? space(used_bytes, size_bytes) : size(used_bytes), nodes.join(", ")];
+  const rows = [...all].sort((a, b) => part(b) - part(a)).slice(0, VOLUME_ROWS).map(row);
+  const hint = paragraph(withCommands(`These are the fullest of ${all.length} volumes. 'pulsar volume list' shows all.`));
+  return [...table(["Volume", "File system", "Space", "In use on"], rows), ...(all.length > rows.length ? [hint] : [])];
+}
+
 function verdict(rows, seconds) {
   const slow = rows.filter((row) => (row.per_s ? row.p99_ms : row.at_once * seconds * 1000) >= SLOW_MS);
   const call = slow.find((row) => row.layer === "files");
@@ -189,6 +199,7 @@ function draw({ status, rates, tasks, events, quotas }) {
     services: table(["Service", "Kind", "State", "Node", "Group", "Addresses", "Starts", "Detail"], status.services.map(serviceRow)),
     nodes: table(nodeHeads, status.nodes.map((node) => nodeRow(node, status.current))),
     filesystems: table(["Name", "Copies", "Used", "Snapshots", "Other sites"], status.filesystems.map(fsRow)),
+    volumes: volumes(status.volumes),
     quotas: fullest(quotas),
     disks: table(["Disk", "Node", "State", "Errors", "Allocated", "Path"], status.disks.map((d) => diskRow(d, status.current))),
     work: work(rates),

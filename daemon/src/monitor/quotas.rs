@@ -45,7 +45,7 @@ struct State {
 
 /// The readings of the file systems that have quotas.
 #[derive(Default)]
-pub(super) struct Quotas(Mutex<BTreeMap<FsId, watch::Sender<State>>>);
+pub(crate) struct Quotas(Mutex<BTreeMap<FsId, watch::Sender<State>>>);
 
 /// Waits for the reading that runs. Returns the last one that has ended, unless that is too old.
 async fn newest(mut state: watch::Receiver<State>, until: Instant, age_max: Duration) -> Option<Arc<Reading>> {
@@ -80,6 +80,21 @@ impl Quotas {
             fullest.extend(newest(state, until, AGE_MAX).await.map(|reading| (name.clone(), reading.fullest.clone())));
         }
         fullest
+    }
+
+    /// The accounts of the directories in some file systems, each with the file system's id and name.
+    pub(crate) async fn directories(
+        &self,
+        node: &Arc<Node>,
+        is_meant: &(dyn Fn(&str) -> bool + Sync),
+    ) -> Vec<(FsId, String, Vec<QuotaStatus>)> {
+        let (config, until, mut all) = (node.config(), Instant::now() + MONITOR_WAIT, Vec::new());
+        let meant = config.filesystems.iter().filter(|(id, fs)| is_meant(&fs.name) && config.snapshots_of(**id).ledger.is_some());
+        for (id, name, state) in Vec::from_iter(meant.map(|(id, fs)| (*id, &fs.name, self.renew(node, *id, &fs.name)))) {
+            let reading = newest(state, until, AGE_MAX).await;
+            all.extend(reading.and_then(|reading| Some((id, name.clone(), reading.accounts.as_ref().ok()?.directories()))));
+        }
+        all
     }
 
     /// The accounts that an ordinary user may see.

@@ -125,6 +125,11 @@ impl Accounts {
         QuotaList { schema_version: SCHEMA_VERSION, accounts, is_counting: self.is_counting }
     }
 
+    /// The accounts of the directories, with their paths.
+    pub fn directories(&self) -> Vec<QuotaStatus> {
+        self.all.values().filter(|account| matches!(account.subject, Subject::Directory(_))).cloned().collect()
+    }
+
     /// The accounts that are nearest to their limits, without their paths. The fullest comes first.
     pub fn fullest(&self, count: usize) -> Vec<QuotaStatus> {
         let fullness = |account: &QuotaStatus| account.fullness().into_iter().flatten().reduce(f64::max);

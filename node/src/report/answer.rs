@@ -72,6 +72,8 @@ pub enum Answer {
     Snapshots(SnapshotList),
     /// The accounts of a file system.
     Quotas(QuotaList),
+    /// The result of an order about volumes.
+    Volumes(super::volumes::VolumeAnswer),
     /// The request failed.
     Error {
         /// The event, its place, and the remedy.

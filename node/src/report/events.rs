@@ -63,6 +63,8 @@ pub enum Kind {
     MemberReplaced,
     /// The checkpoints of a service on this node have begun to fail.
     CheckpointFailed,
+    /// The driver of the volumes has restarted a container on this node, or has other news.
+    Volume,
 }
 
 impl Kind {

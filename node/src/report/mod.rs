@@ -15,3 +15,4 @@ mod states;
 pub mod status;
 pub mod tenancies;
 pub mod transfer;
+pub mod volumes;

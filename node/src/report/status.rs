@@ -369,6 +369,12 @@ pub struct Status {
     /// The state of each service. The layer above the node fills this in.
     #[serde(default)]
     pub services: Vec<ServiceStatus>,
+    /// The volumes for containers. The daemon fills this in.
+    #[serde(default)]
+    pub volumes: Vec<super::volumes::VolumeStatus>,
+    /// The driver of each node, if the cluster has enabled one.
+    #[serde(default)]
+    pub drivers: Vec<super::volumes::DriverStatus>,
     /// The programs that the nodes' mounts refuse after a loss.
     #[serde(default)]
     pub barred: Vec<BarStatus>,
@@ -477,6 +483,8 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
         mirrors: mirrors(config),
         filesystems: filesystems(config, facts),
         services: Vec::new(),
+        volumes: Vec::new(),
+        drivers: Vec::new(),
         barred: Vec::new(),
         resync: facts.resync.clone(),
         raw_bytes: 0,

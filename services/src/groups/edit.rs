@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::{MutexGuard, oneshot};
 use tokio::time::{sleep, timeout};
 
 /// The pause between two attempts to take the catalog's lock.
@@ -229,6 +229,14 @@ impl Services {
             }
             Box::pin(self.create_store(answers)).await?;
         }
+        let (_one, life) = self.editing_turn().await?;
+        let changed = self.edit_locked(change, life, answers).await;
+        self.end_editing().await;
+        changed
+    }
+
+    /// Takes the catalog's lock.
+    pub(crate) async fn editing_turn(&self) -> Outcome<(MutexGuard<'_, ()>, Incarnation)> {
         let turn = async {
             let one = self.editing.lock().await;
             let _ = self.plans.subscribe().wait_for(|plans| plans.has_resumed).await;
@@ -245,11 +253,12 @@ impl Services {
             }
         };
         let late = "another command is changing the services, or the cluster does not answer; nothing was changed";
-        let (_one, life) = timeout(TURN_TIME_MAX, turn).await.map_err(|_| Failure::new(late))?;
-        let changed = self.edit_locked(change, life, answers).await;
+        timeout(TURN_TIME_MAX, turn).await.map_err(|_| Failure::new(late))
+    }
+
+    pub(crate) async fn end_editing(&self) {
         let _gate = self.gate.read().await;
         Lock::CATALOG.release(&self.node).await;
-        changed
     }
 
     async fn edit_locked(&self, change: &Change, life: Incarnation, answers: &Answers) -> Outcome<World> {

@@ -177,6 +177,8 @@ fn settings(args: &NodeArgs, member: Option<SocketAddr>) -> Outcome<Settings> {
         http: None,
         allow: args.allow.clone(),
         restart_units: Vec::new(),
+        docker_socket: None,
+        kubelet_dir: None,
         timings: None,
         disks: Vec::new(),
     })
@@ -291,6 +293,9 @@ pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
             "warning: these bind mounts still return errors after the next start; restart their containers then, or bind again:"
         );
         binds.iter().for_each(|bind| eprintln!("  {bind}"));
+        if daemon::volumes::Driver::of(&settings).has_binds() {
+            eprintln!("Pulsar does that by itself for volumes, and for mounts of FS:/PATH");
+        }
     }
     if unmount {
         mounts::take_away(&settings.state_dir)?.iter().for_each(|dir| say!("{} is unmounted", dir.display()));

@@ -6,7 +6,7 @@ use clap::{Command, CommandFactory};
 use std::fmt::Write;
 
 /// Each visible command is in one group.
-pub(super) const GROUPS: [(&str, &[&str]); 11] = [
+pub(super) const GROUPS: [(&str, &[&str]); 12] = [
     ("Try it", &["dev"]),
     ("Set up", &["install", "init", "token", "join", "mkfs", "mount", "uninstall"]),
     ("Run this node", &["start", "restart", "stop", "sync"]),
@@ -14,6 +14,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 11] = [
     ("Change the cluster", &["node", "disk", "fs", "balance"]),
     ("Keep older states", &["snapshot"]),
     ("Limit space", &["quota", "du"]),
+    ("Serve containers", &["docker", "volume"]),
     ("Copy to another site", &["replicate", "send", "receive"]),
     ("Run services", &["allow", "ha", "kv", "troupe", "apply"]),
     ("Check and repair", &["scrub", "fsck", "gc"]),
@@ -41,6 +42,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("mkfs data --copies 3 --size 2T", "three copies, and at most 2 TiB"),
     ("mkfs data spread=rack", "copies in different racks"),
     ("mount data /mnt/data -o ro", "mount it for reading only"),
+    ("mount data:/app /srv/app", "mount only one directory"),
     ("uninstall --dry-run", "list the files that it would remove"),
     ("start", "start the daemon, which restores its mounts"),
     ("restart", "apply new settings, or run a new version"),
@@ -93,6 +95,14 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("quota list", "the same for all file systems"),
     ("quota remove /mnt/projects/x", "end that quota"),
     ("du /mnt/projects/x", "its space and its files, without a walk"),
+    ("docker enable", "let 'docker volume create -d pulsar' work on all nodes"),
+    ("volume create db --size 10G --exclusive", "a volume for one node at a time"),
+    ("volume clone db@monday trial", "copy the state of a snapshot"),
+    ("volume list", "space, sizes and users"),
+    ("volume resize db 20G", "let it grow"),
+    ("volume restore media/photos monday", "return the volume of a claim to a snapshot"),
+    ("volume remove trial", "delete it with its data"),
+    ("volume path db", "find its files on this node"),
     ("replicate add data ssh://b2/mnt/copy --every 15m", "keep a copy on the machine b2"),
     ("replicate add data root@b2:/srv/copy --at 02:00 --rate 10M", "copy each night, at 10 MiB a second"),
     ("replicate status", "the state of each copy"),

@@ -39,6 +39,7 @@ mod token;
 mod top;
 mod troupe;
 mod umount;
+mod volume;
 
 use crate::dev;
 use crate::show::progress::Bar;
@@ -203,6 +204,12 @@ enum Command {
     Quota(quota::QuotaCommand),
     /// Show the space and the files below a directory with a quota, at once
     Du(quota::DuArgs),
+    /// Create, clone, list, resize, restore or remove volumes for containers
+    #[command(subcommand)]
+    Volume(volume::VolumeCommand),
+    /// Give Docker on all nodes volumes that they share
+    #[command(subcommand)]
+    Docker(volume::DockerCommand),
     /// Name the users as whom this node runs services
     Allow(allow::AllowArgs),
     /// Run programs, units and addresses that move to another node when theirs fails
@@ -545,6 +552,8 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Snapshot(command) => snapshot::run(place, command),
         Command::Quota(command) => quota::run(place, command),
         Command::Du(args) => quota::du(place, &args),
+        Command::Volume(command) => volume::run(place, command),
+        Command::Docker(command) => volume::docker(place, &command),
         Command::Allow(args) => allow::run(place, &args),
         Command::Ha(command) => ha::run(place, command),
         Command::Kv(command) => kv::run(place, command),

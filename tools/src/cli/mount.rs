@@ -1,7 +1,7 @@
 //! `mount.pulsarfs NAME DIR`: mounts in the caller's namespace and passes the descriptor of /dev/fuse to the daemon. It returns
 //! when the daemon serves the root. If that fails, it leaves no mount.
 
-use super::Place;
+use super::{Place, volume};
 use crate::unit;
 use clap::Args;
 use daemon::control::Request;
@@ -21,7 +21,7 @@ use std::time::Duration;
 /// `mount.pulsarfs`.
 #[derive(Clone, Debug, Args)]
 pub struct MountArgs {
-    /// Name of the file system, as given to mkfs.pulsarfs; NAME@SNAPSHOT mounts a snapshot, read-only
+    /// Name of the file system, as given to mkfs.pulsarfs; NAME@SNAPSHOT mounts a snapshot, read-only, and NAME:/PATH one directory
     pub name: String,
     /// Directory on which to mount it
     pub dir: PathBuf,
@@ -77,6 +77,9 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     let namespace = args.namespace.as_deref();
     if options.parsed.is_remount() && !args.fake {
         return remount(place, &args.dir, options, namespace);
+    }
+    if args.name.contains(":/") {
+        return mount_directory(place, args, options);
     }
     let (prefix, name) = args.name.strip_prefix(SOURCE_PREFIX).map_or(("", &*args.name), |name| (SOURCE_PREFIX, name));
     let args = &MountArgs { name: name.to_owned(), ..args.clone() };
@@ -149,6 +152,31 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     let mount = in_namespace(namespace, || mounted_at(&dir))?;
     if kernel_lacks().is_empty() && mount.is_some_and(|mount| !mount.fs_type.starts_with("fuseblk")) {
         say!("mount.pulsarfs: in a container or without loop devices, plain 'sync' and syncfs(2) do nothing; run 'sync -f PATH'");
+    }
+    Ok(())
+}
+
+/// The options that a bind mount can have. All others belong to the node's mount of the whole file system.
+fn bind_options(options: &MountOptions) -> Outcome<Vec<String>> {
+    if let Some(label) = options.kept.iter().find(|option| option.contains("context=")) {
+        bail!("the mount of a directory cannot have the option {label}; give it to a mount of the whole file system");
+    }
+    Ok(options.kept.iter().filter(|option| volumes::is_bind_option(option)).cloned().collect())
+}
+
+/// Mounts `FS:/PATH`, as a bind mount. So all such mounts of a node share one cache.
+fn mount_directory(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()> {
+    // A file system may have the name of the prefix.
+    let text = args.name.strip_prefix(SOURCE_PREFIX).filter(|rest| rest.contains(":/")).unwrap_or(&args.name);
+    let (handle, options) = (text.parse::<volumes::Handle>().map_err(volume::failure)?, bind_options(options)?);
+    if args.namespace.is_some() {
+        bail!("cannot mount {handle} in another namespace; mount the whole file system there");
+    }
+    wait_for_daemon(place, &place.client()?)?;
+    let dir = mount_point(&args.dir)?;
+    let dir = if dir.is_symlink() { dir.canonicalize().unwrap_or(dir) } else { dir };
+    if !args.fake && !volume::open(place)?.mount_directory(&handle, &dir, options).map_err(volume::failure)? && !is_for_all() {
+        bail!("{handle} is already mounted on {}", dir.display());
     }
     Ok(())
 }
@@ -306,6 +334,12 @@ impl Attempt {
 /// Changes the options of a mount. Making a mount read-only must work even without the daemon, because a machine does that when
 /// it shuts down.
 fn remount(place: &Place, dir: &Path, options: &MountOptions, namespace: Option<&Path>) -> Outcome<()> {
+    // A remount of its file system would change all other directories too.
+    if let (None, Ok(volumes), Ok(dir), Ok(options)) = (namespace, volume::open(place), mount_point(dir), bind_options(options))
+        && volumes.remount_directory(&dir, options).map_err(volume::failure)?
+    {
+        return Ok(());
+    }
     let dir = in_namespace(namespace, || {
         fuse::remount(dir, &options.parsed).context(|| format!("cannot remount {}", dir.display()))?;
         mount_point(dir)

@@ -85,7 +85,7 @@ fn commands_page() -> String {
 }
 
 /// Each key with its default and its meaning, in the order of [`Settings`].
-fn setting_rows() -> [(&'static str, String, &'static str); 15] {
+fn setting_rows() -> [(&'static str, String, &'static str); 17] {
     let default: Settings = toml::from_str("name = ''\nlisten = ''").unwrap();
     let value = |value: &dyn std::fmt::Debug| format!("`{value:?}`");
     let ports = settings::HTTP_PORTS;
@@ -138,6 +138,16 @@ fn setting_rows() -> [(&'static str, String, &'static str); 15] {
             "restart_units",
             "none".into(),
             "The systemd services that the daemon [kills and starts again](failures.md#restarting-barred-units) when a loss bars their programs. A `*` in a name stands for any text.",
+        ),
+        (
+            "docker_socket",
+            "`\"/run/docker/plugins/pulsar.sock\"`".into(),
+            "The socket of the [plugin for Docker](volumes.md). A node with another `control` has `volumes/docker.sock` beside that.",
+        ),
+        (
+            "kubelet_dir",
+            "that of kubeadm, k3s, k0s or MicroK8s".into(),
+            "The kubelet's directory. A node with another `control` has no default.",
         ),
         (
             "timings",

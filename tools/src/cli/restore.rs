@@ -228,6 +228,12 @@ fn print_result(what: &str, snapshot: &str, report: &RestoreReport) {
     }
 }
 
+/// Restores a directory below a mount, without a question.
+pub(super) fn directory(place: &Place, fs: &str, snapshot: &str, dir: &Path, no_save: bool) -> Outcome<u8> {
+    let (fs, snapshot, path) = (fs.into(), Some(snapshot.into()), Some(dir.into()));
+    restore(place, RestoreArgs { fs, snapshot, path, dry_run: false, no_save, yes: true, _past_later: false, json: false })
+}
+
 pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
     let RestoreArgs { fs, snapshot, path, dry_run, no_save, yes, json: as_json, .. } = args;
     let (fs, snapshot, path) = snapshot_names::with_path(&fs, snapshot, path)?;

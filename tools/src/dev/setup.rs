@@ -211,6 +211,9 @@ impl Dev {
         }
         // A daemon removes its PID file a moment before it unlocks its state.
         processes.iter().for_each(|process| _ = process.wait_gone(Duration::from_secs(5)));
+        for settings in dev.all().filter_map(|node| dev.settings(node).ok()) {
+            failures.extend(daemon::volumes::Driver::of(&settings).end().err().map(|e| e.message));
+        }
         for mounted in table::mounted()?.iter().rev().filter(|m| m.dir.starts_with(&dev.dir)) {
             failures.extend(table::take_away(&mounted.dir).err().map(|e| e.message));
         }

@@ -131,6 +131,7 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
             lines.push(format!("    m{:<9} {:<9} {copies}", m.id, human(m.size_bytes)));
         }
     }
+    lines.extend(volume_lines(status));
     lines.extend(heading("resync", status.resync.len()));
     lines.extend(status.resync.iter().map(resync_line));
     let [raw, free, dirty, cached] =
@@ -150,6 +151,28 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
         lines.extend(fuse::kernel_lacks().iter().map(|lack| format!("  on this kernel, {lack}")));
     }
     lines.join("\n")
+}
+
+/// A cluster can have thousands of volumes, so these lines only sum them up.
+fn volume_lines(Status { volumes, drivers, .. }: &Status) -> Vec<String> {
+    let mut lines = Vec::from_iter((volumes.len() + drivers.len() > 0).then(|| "\nvolumes".to_owned()));
+    if !volumes.is_empty() {
+        let (used, busy) = (volumes.iter().map(|own| own.used_bytes).sum(), volumes.iter().filter(|own| !own.nodes.is_empty()));
+        lines.push(format!(
+            "  {} in all, {} in use, {} used; see 'pulsar volume list'",
+            volumes.len(),
+            busy.count(),
+            human(used)
+        ));
+    }
+    let mut nodes = std::collections::BTreeMap::<_, Vec<_>>::new();
+    for driver in drivers.iter().filter(|driver| driver.is_up && driver.report.absence.is_none()) {
+        for (name, _) in driver.report.parts.iter().filter(|(_, part)| part.trouble.is_none() && !part.is_idle) {
+            nodes.entry(name).or_default().push(&*driver.node);
+        }
+    }
+    lines.extend(nodes.iter().map(|(name, nodes)| format!("  the driver for {name} runs on {}", nodes.join(", "))));
+    lines
 }
 
 /// The snapshots of a file system, its schedule, its role and its copies at other sites. `None` if it has none of these.

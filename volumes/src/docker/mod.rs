@@ -6,6 +6,7 @@
 
 use crate::binds::{Client, Record};
 use crate::heal::{UNUSED_MAX, containers};
+use crate::store::in_use;
 use crate::{Context, Error, FS_NAME, Handle, Kind, Name, Part, Result, Spec, Volumes, clock, socket};
 use nix::sys::socket::{Shutdown, shutdown};
 use parking_lot::Mutex;
@@ -131,6 +132,7 @@ impl Plugin {
             "/VolumeDriver.Path" => return Ok(json!({ "Mountpoint": self.volumes.path(&Handle::Volume(name()?))? })),
             "/VolumeDriver.Mount" => {
                 let name = name()?;
+                self.names()?;
                 let path = self.volumes.lend(&Handle::Volume(name.clone()), &user(&name), clock::now() + UNUSED_MAX)?;
                 return Ok(json!({ "Mountpoint": path }));
             }
@@ -190,6 +192,14 @@ impl Plugin {
         }
         // Docker asks only if none of its containers has the volume.
         self.take_back(name, None)?;
+        // A removal would evict a node that is down, whose containers still need the volume.
+        let handle = Handle::Volume(name.clone());
+        if let Some(dir) = self.volumes.open(&handle).ok().and_then(|opened| opened.dir.ino().ok()) {
+            let tenants = Vec::from_iter(self.volumes.daemon.tenancies(FS_NAME)?.into_iter().filter(|own| own.dir == dir));
+            if !tenants.is_empty() {
+                return Err(in_use(&handle, &tenants));
+            }
+        }
         self.volumes.remove(name)?;
         self.names().map(drop)
     }

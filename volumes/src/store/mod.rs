@@ -258,18 +258,18 @@ impl Volumes {
         // A container may run as any user. The directories above keep the users of the machine out.
         rustix::fs::fchmod(&data, Mode::from_raw_mode(0o777)).context(what)?;
         self.daemon.limit(name.fs(), data.ino().context(what)?, spec.size_bytes)?;
-        let copy = |from: &Handle| {
-            let source = self.open(from)?.dir;
+        let copy = |from: &Handle, snapshot: &str| {
+            let source = self.open(&from.at(snapshot))?.dir;
             copy::tree(source, data.enter("").context(what)?).context(|| format!("cannot copy {from} into the volume {name}"))
         };
-        match from {
+        match from.map(|from| (from, from.snapshot())) {
             None => data.sync().context(what)?,
-            Some(from) if from.snapshot().is_some() => copy(from)?,
-            Some(from) => {
+            Some((from, Some(snapshot))) => copy(from, snapshot)?,
+            Some((from, None)) => {
                 let note = |mut file: File| file.write_all(from.fs().as_bytes()).and_then(|()| file.sync_all());
                 home.create(SOURCE).and_then(note).context(what)?;
                 self.daemon.take_snapshot(from.fs(), &snapshot_of(id))?;
-                copy(&from.at(&snapshot_of(id)))?;
+                copy(from, &snapshot_of(id))?;
                 self.daemon.delete_snapshot(from.fs(), &snapshot_of(id))?;
                 home.unlink(SOURCE, AtFlags::empty()).context(what)?;
             }

@@ -57,3 +57,4 @@ mod support;
 mod sync_command;
 mod troupes;
 mod upgrades;
+mod volumes;

@@ -13,6 +13,7 @@ pub(super) const PACKAGED_UNIT: &str = "usr/lib/systemd/system/pulsard.service";
 /// The target of the link in `/usr/bin`.
 const PROGRAM_FROM_BIN: &str = "../sbin/pulsar";
 const UNIT: &str = include_str!("../../../../packaging/pulsard.service");
+const DRIVER_UNIT: &str = include_str!("../../../../packaging/pulsar-volumes.service");
 const ROTATION: &str = include_str!("../../../../packaging/logrotate");
 const NEEDRESTART: &str = include_str!("../../../../packaging/needrestart.conf");
 const EXAMPLE: &str = include_str!("../../../../packaging/pulsar.toml");
@@ -24,6 +25,7 @@ pub(super) enum Contents {
     /// A link for ordinary users, whose search path lacks `/usr/sbin`.
     UserLink,
     Unit,
+    DriverUnit,
     Rotation,
     Needrestart,
     Example,
@@ -39,6 +41,7 @@ pub(super) fn all(packaged: bool) -> Vec<(String, Contents)> {
     files.extend([
         ("usr/bin/pulsar".into(), Contents::UserLink),
         (if packaged { PACKAGED_UNIT } else { "etc/systemd/system/pulsard.service" }.into(), Contents::Unit),
+        (format!("{}/systemd/system/{}", if packaged { "usr/lib" } else { "etc" }, daemon::volumes::UNIT), Contents::DriverUnit),
         ("etc/logrotate.d/pulsarfs".into(), Contents::Rotation),
         ("etc/needrestart/conf.d/pulsarfs.conf".into(), Contents::Needrestart),
         ("usr/share/doc/pulsarfs/pulsar.toml".into(), Contents::Example),
@@ -66,6 +69,7 @@ impl Contents {
             Contents::Link => "a link to it",
             Contents::UserLink => "a link for all users",
             Contents::Unit => "the systemd unit",
+            Contents::DriverUnit => "the unit of the driver for Docker and Kubernetes",
             Contents::Rotation => "log rotation",
             Contents::Needrestart => "a rule that keeps needrestart from stopping services",
             Contents::Example => "example settings",
@@ -98,6 +102,7 @@ impl Contents {
             Contents::Link => symlink("pulsar", path),
             Contents::UserLink => symlink(PROGRAM_FROM_BIN, path),
             Contents::Unit => fs::write(path, UNIT),
+            Contents::DriverUnit => fs::write(path, DRIVER_UNIT),
             Contents::Rotation => fs::write(path, ROTATION),
             Contents::Needrestart => fs::write(path, NEEDRESTART),
             Contents::Example => fs::write(path, EXAMPLE),

@@ -7,6 +7,7 @@ use crate::daemons;
 use clap::Args;
 use daemon::process;
 use daemon::settings::{CONFIG_FILE, Settings};
+use daemon::volumes::{self, Driver};
 use files::Contents;
 use nix::sys::stat::{Mode, umask};
 use node::failure::{Context, Outcome, bail};
@@ -119,6 +120,9 @@ pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
     for path in guards(&args.root, None) {
         remove_guard(&path).context(|| format!("cannot remove {}", path.display()))?;
     }
+    if args.root.join("etc/systemd/system/multi-user.target.wants").join(volumes::UNIT).is_symlink() {
+        args.systemctl(&format!("disable --quiet {}", volumes::UNIT));
+    }
     if !args.package {
         args.systemctl("disable --quiet pulsard.service");
         for path in &paths {
@@ -134,6 +138,8 @@ pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
 }
 
 fn stop_node(args: &InstallArgs) -> Outcome<()> {
+    let driver = Settings::load(Path::new(CONFIG_FILE)).map(|settings| Driver::of(&settings));
+    driver.iter().for_each(super::volume::unmount_unused);
     // After a forced unmount, programs would write into the directory below.
     if let Some(mount) = daemon::mounts::table::mounted().unwrap_or_default().first() {
         let (name, dir) = (mount.name(), mount.dir.display());
@@ -146,6 +152,11 @@ fn stop_node(args: &InstallArgs) -> Outcome<()> {
     let settings = Settings::load(Path::new(CONFIG_FILE))?;
     args.systemctl("stop pulsard.service");
     daemons::stop_daemon(&settings, daemon::STOP_TIME_MAX)?;
+    let driver = driver?;
+    if driver.process().is_some() {
+        args.systemctl(&format!("stop {}", volumes::UNIT));
+        driver.end()?;
+    }
     say!("Node {} has stopped. It keeps its disks, {CONFIG_FILE} and {}.", settings.name, settings.state_dir.display());
     say!("If it will not come back, run 'pulsar node remove {}' on another node.", settings.name);
     Ok(())

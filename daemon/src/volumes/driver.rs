@@ -1,0 +1,107 @@
+//! Starts and ends the driver's process, `pulsar volume serve`.
+//!
+//! Invariants:
+//! - The driver outlives the daemon, because a pod must be able to end while the daemon is down.
+//! - Each new daemon restarts it. So it always has the daemon's program and settings.
+
+use crate::process::Process;
+use crate::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings};
+use nix::sys::signal::Signal;
+use node::failure::{Context, Outcome, bail};
+use services::shell::systemctl;
+use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+/// The driver's systemd unit.
+pub const UNIT: &str = "pulsar-volumes.service";
+/// How long a killed driver may take to end.
+const END_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// The files of one node's driver.
+#[derive(Clone, Debug)]
+pub struct Driver {
+    /// The directory with its process id, its records and its mounts.
+    pub run_dir: PathBuf,
+    /// The daemon's copy of the cluster's settings. With it, the driver starts before the cluster does.
+    pub settings: PathBuf,
+    /// Whether the node is the machine's own one, and not part of a local cluster.
+    pub owns_machine: bool,
+    log: PathBuf,
+}
+
+impl Driver {
+    /// Touches nothing.
+    pub fn of(settings: &Settings) -> Driver {
+        let run_dir = settings.control.with_file_name("volumes");
+        Driver {
+            run_dir: std::path::absolute(&run_dir).unwrap_or(run_dir),
+            settings: settings.state_dir.join("volumes.json"),
+            owns_machine: settings.control == Path::new(CONTROL_SOCKET),
+            log: settings.state_dir.join("volumes.log"),
+        }
+    }
+
+    /// The file with its process id.
+    pub fn pid_file(&self) -> PathBuf {
+        self.run_dir.join("driver.pid")
+    }
+
+    /// Its process, if that is alive.
+    pub fn process(&self) -> Option<Process> {
+        Process::named_by(&[self.pid_file()])
+    }
+
+    /// Whether the node has binds that the driver mends after a stop.
+    pub fn has_binds(&self) -> bool {
+        std::fs::read_dir(self.run_dir.join("binds")).is_ok_and(|mut records| records.next().is_some())
+    }
+
+    /// Kills it. It keeps nothing in its memory that its successor needs.
+    pub fn end(&self) -> Outcome<()> {
+        let Some(process) = self.process() else { return Ok(()) };
+        process.signal(Signal::SIGKILL)?;
+        if !process.wait_gone(END_TIME_MAX) {
+            bail!("the driver of the volumes (process {}) survives SIGKILL; see 'dmesg'", process.pid);
+        }
+        Ok(())
+    }
+
+    /// Whether systemd starts it.
+    pub(super) fn has_unit(config: &Path) -> bool {
+        crate::life::is_started_by_systemd() && config == Path::new(CONFIG_FILE) && systemctl(&["cat", UNIT]).is_ok()
+    }
+
+    /// Lets systemd start it at each boot, before the containers, or no longer.
+    pub(super) fn set_at_boot(starts: bool) -> Outcome<()> {
+        if systemctl(&["is-enabled", UNIT]).is_ok() == starts {
+            return Ok(());
+        }
+        let verb = if starts { "enable" } else { "disable" };
+        systemctl(&[verb, "--quiet", UNIT]).map(drop).context(|| format!("cannot {verb} {UNIT}"))
+    }
+
+    /// Starts it, in the place of one that runs.
+    pub(super) fn start(&self, config: &Path, has_unit: bool) -> Outcome<()> {
+        let what = || "cannot start it".to_owned();
+        if has_unit {
+            // A driver from before the unit would keep the new one out.
+            let groups = self.process().and_then(|process| linux::procfs::read(process.pid.cast_unsigned(), "cgroup"));
+            if groups.is_some_and(|groups| !String::from_utf8_lossy(&groups).contains(UNIT)) {
+                self.end()?;
+            }
+            // This mode cancels no stop that a shutdown has queued.
+            return systemctl(&["restart", "--no-block", "--job-mode=fail", UNIT]).map(drop).context(what);
+        }
+        self.end()?;
+        let log = std::fs::OpenOptions::new().create(true).append(true).mode(0o600).open(&self.log);
+        // This path leads to the running program, even if an upgrade has replaced its file.
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("pulsar").arg("--config").arg(std::path::absolute(config).context(what)?);
+        command.args(["volume", "serve", "--detach"]).env_remove("NOTIFY_SOCKET");
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log.map_or_else(|_| Stdio::null(), Stdio::from));
+        command.status().map(drop).context(what)
+    }
+}

@@ -1,0 +1,278 @@
+//! The daemon's part in volumes: the settings that all nodes share, the driver's process, and the reports.
+//!
+//! Invariants:
+//! - A cluster that has enabled nothing runs no driver, and writes nothing for one.
+//! - A node without a majority keeps its copy of the settings, and its driver.
+//!
+//! Excludes: the volumes themselves (the crate `volumes`).
+
+mod driver;
+
+pub use driver::{Driver, UNIT};
+
+use crate::commands::Commands;
+use crate::control::Request;
+use crate::settings::{Settings, write_atomically};
+use cluster::NodeId;
+use cluster::config::Level;
+use node::failure::{Context, Outcome, bail};
+use node::report::answer::{Answer, FsSetting};
+use node::report::events::Kind;
+use node::report::names::show_name;
+use node::report::quotas::{QuotaStatus, Subject};
+use node::report::tenancies::Standing;
+use node::report::volumes::{DriverReport, DriverStatus, FS_KEY, FS_NAME, VolumeAnswer, VolumeOrder, VolumeStatus};
+use node::{Answers, in_full};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// The key of the settings among the shared values.
+const SETTINGS: &str = "volumes";
+/// The interval between two looks at the settings and at the driver.
+const LOOK: Duration = Duration::from_secs(1);
+/// A driver that is silent for longer counts as absent.
+const SILENCE_MAX: Duration = Duration::from_secs(15);
+/// The longest pause between two starts of a driver that fails.
+const PAUSE_MAX: Duration = Duration::from_secs(32);
+/// How long the status waits for the reports of the other nodes.
+const REPORT_TIME_MAX: Duration = Duration::from_millis(600);
+/// The most sentences about broken volumes that one node reports.
+const BROKEN_MAX: usize = 20;
+
+type Shared = BTreeMap<String, String>;
+
+/// What this node knows about the volumes.
+pub(crate) struct Volumes {
+    driver: Driver,
+    state: Mutex<State>,
+}
+
+struct State {
+    settings: Shared,
+    report: DriverReport,
+    /// When the driver has reported, or has become wanted.
+    heard: Instant,
+    /// Why the daemon cannot start the driver, and why it cannot give it the settings.
+    failures: [Option<String>; 2],
+    /// The last reports that this node has read.
+    others: BTreeMap<NodeId, DriverReport>,
+}
+
+/// The settings that enable a part of the driver.
+fn parts(settings: &Shared) -> Shared {
+    settings.iter().filter(|(key, _)| !key.starts_with(FS_KEY)).map(|(key, value)| (key.clone(), value.clone())).collect()
+}
+
+fn report_key(node: NodeId) -> String {
+    format!("driver-{}", node.0)
+}
+
+impl Volumes {
+    pub(crate) fn new(settings: &Settings) -> Volumes {
+        let driver = Driver::of(settings);
+        let copy = std::fs::read(&driver.settings).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let (settings, report, heard) = (copy.unwrap_or_default(), DriverReport::default(), Instant::now());
+        Volumes { driver, state: Mutex::new(State { settings, report, heard, failures: [None, None], others: BTreeMap::new() }) }
+    }
+
+    fn is_enabled(&self) -> bool {
+        self.state.lock().settings.keys().any(|key| !key.starts_with(FS_KEY))
+    }
+
+    fn own_report(&self) -> DriverReport {
+        let (is_enabled, state) = (self.is_enabled(), self.state.lock());
+        match (&state.failures, state.heard.elapsed() < SILENCE_MAX) {
+            ([_, Some(why)], _) => DriverReport { absence: Some(why.clone()), ..state.report.clone() },
+            (_, true) => state.report.clone(),
+            ([why, _], false) => {
+                let absence = is_enabled.then(|| why.clone().unwrap_or_else(|| "it has ended, or does not answer".into()));
+                DriverReport { absence, ..DriverReport::default() }
+            }
+        }
+    }
+
+    /// Leaves the settings of the parts for the driver.
+    fn save(&self, parts: &Shared) -> Outcome<()> {
+        let (file, what) = (&self.driver.settings, || format!("cannot write {}", self.driver.settings.display()));
+        match std::fs::read(file) {
+            Err(_) if parts.is_empty() => Ok(()),
+            Ok(_) if parts.is_empty() => std::fs::remove_file(file).context(what),
+            Ok(old) if serde_json::from_slice::<Shared>(&old).is_ok_and(|old| old == *parts) => Ok(()),
+            _ => write_atomically(file, &serde_json::to_vec(parts).context(what)?, 0o600).context(what),
+        }
+    }
+}
+
+impl Commands {
+    async fn volume_settings(&self) -> Outcome<Shared> {
+        Ok(Box::pin(self.services.shared(SETTINGS)).await?.unwrap_or_default())
+    }
+
+    pub(crate) async fn order_volumes(self: &Arc<Self>, order: VolumeOrder, answers: &Answers) -> Outcome<Answer> {
+        let exists = |name: &str| self.node.config().fs_named(name).is_some_and(|(_, fs)| fs.formatted);
+        match &order {
+            VolumeOrder::Report(_) | VolumeOrder::Event(..) => {}
+            VolumeOrder::Exists(name) if exists(name) => {}
+            _ => self.node.until_member().await?,
+        }
+        let (this, answers) = (self.clone(), answers.clone());
+        match order {
+            VolumeOrder::Settings => return Ok(Answer::Volumes(VolumeAnswer::Settings(self.volume_settings().await?))),
+            VolumeOrder::Exists(name) => return Ok(Answer::Volumes(VolumeAnswer::Exists(exists(&name)))),
+            VolumeOrder::Drivers => return Ok(Answer::Volumes(VolumeAnswer::Drivers(self.drivers().await))),
+            VolumeOrder::MakeFilesystem => return in_full(async move { this.make_for_volumes().await }).await.map(Answer::done),
+            VolumeOrder::Set(key, value) => {
+                self.node.require(Level::TENANCIES).await?;
+                let change =
+                    move |all: &mut Shared| drop(if let Some(value) = value { all.insert(key, value) } else { all.remove(&key) });
+                in_full(async move { this.services.change_shared(SETTINGS, change, &answers).await }).await?;
+            }
+            VolumeOrder::Report(mut report) => {
+                report.broken.truncate(BROKEN_MAX);
+                let troubles = report.parts.values_mut().filter_map(|part| part.trouble.as_mut());
+                troubles.chain(&mut report.broken).for_each(|text| *text = show_name(text.as_bytes()));
+                let mut state = self.volumes.state.lock();
+                (state.report, state.heard) = (report, Instant::now());
+            }
+            VolumeOrder::Event(is_bad, text) => self.node.events().add(Kind::Volume, is_bad, show_name(text.as_bytes())),
+        }
+        Ok(Answer::done(""))
+    }
+
+    async fn make_for_volumes(&self) -> Outcome<String> {
+        self.node.require(Level::TENANCIES).await?;
+        Ok(match Box::pin(self.services.create_as_safe(FS_NAME)).await? {
+            None => String::new(),
+            Some(1) => format!("created the file system {FS_NAME}, with one copy; 'pulsar fs set {FS_NAME} copies=2' adds one"),
+            Some(copies) => format!("created the file system {FS_NAME}, with {copies} copies"),
+        })
+    }
+
+    /// Refuses to take the settings away while they enable something.
+    pub(crate) async fn guard_volumes(&self, request: &Request) -> Outcome<()> {
+        let (Request::FsDelete { fs, .. } | Request::FsSet { fs, setting: FsSetting::Name(_), .. }) = request else {
+            return Ok(());
+        };
+        // Settings that no node can read any more must not stay for ever.
+        if [FS_NAME, services::FS_NAME].contains(&&**fs)
+            && let Ok(Ok(settings)) = timeout(SILENCE_MAX, self.volume_settings()).await
+            && let Some(part) = parts(&settings).keys().next()
+        {
+            bail!("the driver of the volumes needs {fs}; run 'pulsar {part} disable' first");
+        }
+        Ok(())
+    }
+
+    /// Follows the settings, and publishes the report of this node's driver. Never returns.
+    pub(crate) async fn follow_volumes(self: Arc<Self>) {
+        let (cluster, volumes) = (self.node.cluster(), &self.volumes);
+        let (mut published, mut is_saved) = (None, false);
+        loop {
+            sleep(LOOK).await;
+            if !cluster.lease_valid() || !cluster.view().borrow().member {
+                continue;
+            }
+            let Ok(settings) = self.volume_settings().await else { continue };
+            if !is_saved || settings != volumes.state.lock().settings {
+                let saved = tokio::task::block_in_place(|| volumes.save(&parts(&settings)));
+                let (was_enabled, mut state) = (volumes.is_enabled(), volumes.state.lock());
+                state.heard = if was_enabled || parts(&settings).is_empty() { state.heard } else { Instant::now() };
+                is_saved = saved.is_ok();
+                (state.settings, state.failures[1]) = (settings, saved.err().map(|error| error.message));
+            }
+            // The last report of a disabled driver is empty, or the next `enable` would believe it.
+            let report = volumes.is_enabled().then(|| volumes.own_report());
+            if published != report {
+                let (key, value) = (report_key(cluster.local()), report.clone().unwrap_or_default());
+                if Box::pin(self.services.share_own(&key, &value)).await.is_ok() || report.is_none() {
+                    published = report;
+                }
+            }
+        }
+    }
+
+    /// Keeps the driver running while the cluster wants it. Never returns.
+    pub(crate) async fn keep_driver(self: Arc<Self>) {
+        let (volumes, driver) = (&self.volumes, &self.volumes.driver);
+        // The mounts of fstab need one run after each start of the daemon.
+        let mut must_start = driver.has_binds() || driver.process().is_some();
+        let (mut was_enabled, mut has_unit, mut pause, mut next) = (false, None, LOOK, Instant::now());
+        loop {
+            let is_enabled = volumes.is_enabled();
+            // A driver that still reports after the pause has started well.
+            if volumes.state.lock().heard > next {
+                pause = LOOK;
+            }
+            must_start |= is_enabled && Instant::now() >= next && driver.process().is_none();
+            if must_start || is_enabled != was_enabled {
+                let result = tokio::task::block_in_place(|| {
+                    let has_unit = *has_unit.get_or_insert_with(|| Driver::has_unit(&self.config));
+                    if has_unit && let Err(error) = Driver::set_at_boot(is_enabled) {
+                        tracing::warn!("{error}");
+                    }
+                    if must_start { driver.start(&self.config, has_unit) } else { Ok(()) }
+                });
+                must_start &= result.is_err();
+                volumes.state.lock().failures[0] = result.err().map(|error| error.message);
+                pause = (pause * 2).min(PAUSE_MAX);
+                (was_enabled, next) = (is_enabled, Instant::now() + pause);
+            }
+            sleep(if must_start { pause } else { LOOK }).await;
+        }
+    }
+
+    /// The last report of each node. This never waits long.
+    async fn drivers(&self) -> Vec<DriverStatus> {
+        let (config, me) = (self.node.config(), self.node.cluster().local());
+        let read = async {
+            for (id, _) in config.nodes.iter().filter(|(id, node)| node.up && **id != me) {
+                if let Ok(report) = Box::pin(self.services.shared(&report_key(*id))).await {
+                    self.volumes.state.lock().others.insert(*id, report.unwrap_or_default());
+                }
+            }
+        };
+        let _ = timeout(REPORT_TIME_MAX, read).await;
+        let (own, mut state) = (self.volumes.own_report(), self.volumes.state.lock());
+        state.others.retain(|id, _| config.nodes.contains_key(id));
+        state.others.insert(me, own);
+        let report = |id| state.others.get(id).cloned().unwrap_or_default();
+        config
+            .nodes
+            .iter()
+            .map(|(id, node)| DriverStatus { node: node.name.clone(), is_up: node.up, report: report(id) })
+            .collect()
+    }
+
+    /// The volumes and the drivers, for the status. This never waits long.
+    pub(crate) async fn volumes_overview(&self) -> (Vec<VolumeStatus>, Vec<DriverStatus>) {
+        if !self.node.cluster().lease_valid() {
+            return (Vec::new(), Vec::new());
+        }
+        let known = self.volumes.state.lock().settings.clone();
+        let has_volumes = |name: &str| name == FS_NAME || known.contains_key(&format!("{FS_KEY}{name}"));
+        let drivers = async { if self.volumes.is_enabled() { self.drivers().await } else { Vec::new() } };
+        let (accounts, drivers) = tokio::join!(self.quotas.directories(&self.node, &has_volumes), drivers);
+        let mut volumes = Vec::new();
+        for (id, fs, accounts) in accounts {
+            let mut nodes = BTreeMap::<u64, BTreeSet<String>>::new();
+            for tenancy in self.node.tenancies(id).into_iter().filter(|tenancy| tenancy.standing != Standing::Lost) {
+                nodes.entry(tenancy.dir).or_default().insert(tenancy.node);
+            }
+            volumes.extend(accounts.into_iter().filter_map(|account| {
+                let QuotaStatus { subject: Subject::Directory(dir), path, used_bytes, limit_bytes, .. } = account else {
+                    return None;
+                };
+                let name = path?.strip_prefix("/volumes/")?.strip_suffix("/data")?.to_owned();
+                let is_plain =
+                    !name.starts_with('.') && name.bytes().all(|own| own.is_ascii_alphanumeric() || b"._-".contains(&own));
+                let nodes = Vec::from_iter(nodes.remove(&dir).unwrap_or_default());
+                is_plain.then(|| VolumeStatus { fs: fs.clone(), name, used_bytes, size_bytes: limit_bytes, nodes })
+            }));
+        }
+        volumes.sort_by(|a, b| (&a.fs, &a.name).cmp(&(&b.fs, &b.name)));
+        (volumes, drivers)
+    }
+}

@@ -1,0 +1,145 @@
+//! The orders and the reports that concern volumes and their drivers.
+
+use super::size::human;
+use super::status::{Level, Problem, Status};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The file system of all volumes that name no other one.
+pub const FS_NAME: &str = "pulsar.volumes";
+/// The settings with this prefix name the other file systems that have volumes. Each other setting enables a part of the driver.
+pub const FS_KEY: &str = "filesystem.";
+
+/// An order of a command or of the driver.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeOrder {
+    /// Report the settings that all nodes share.
+    Settings,
+    /// Change or remove one.
+    Set(String, Option<String>),
+    /// Report whether a file system exists.
+    Exists(String),
+    /// Create [`FS_NAME`], unless it exists.
+    MakeFilesystem,
+    /// Report the drivers of all nodes.
+    Drivers,
+    /// Note that this node's driver runs.
+    Report(DriverReport),
+    /// Add an event, which may report a problem.
+    Event(bool, String),
+}
+
+/// The result of a [`VolumeOrder`] that reports.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeAnswer {
+    /// The settings, by their keys.
+    Settings(BTreeMap<String, String>),
+    /// Whether the file system exists.
+    Exists(bool),
+    /// One entry for each node.
+    Drivers(Vec<DriverStatus>),
+}
+
+/// The state of the service for one product.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DriverPart {
+    /// Why it does not work.
+    pub trouble: Option<String>,
+    /// Whether the machine lacks the product.
+    pub is_idle: bool,
+    /// Whether containers have volumes through it.
+    pub is_used: bool,
+}
+
+/// The state of one node's driver.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DriverReport {
+    /// Why it does not run.
+    pub absence: Option<String>,
+    /// Its parts, by their names.
+    pub parts: BTreeMap<String, DriverPart>,
+    /// A sentence for each volume whose containers get errors.
+    pub broken: Vec<String>,
+}
+
+/// The last report of a node's driver.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DriverStatus {
+    /// The node's name.
+    pub node: String,
+    /// Whether the node is up.
+    pub is_up: bool,
+    /// The report.
+    #[serde(flatten)]
+    pub report: DriverReport,
+}
+
+/// The state of one volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeStatus {
+    /// The name of its file system.
+    pub fs: String,
+    /// Its name there.
+    pub name: String,
+    /// The space of its files, about 10 s ago.
+    pub used_bytes: u64,
+    /// The limit on that space.
+    pub size_bytes: Option<u64>,
+    /// The nodes that have a tenancy.
+    pub nodes: Vec<String>,
+}
+
+/// Adds the volumes and the drivers to a report, with their problems.
+pub fn add_to(status: &mut Status, volumes: Vec<VolumeStatus>, drivers: Vec<DriverStatus>) {
+    let mut problems = Vec::new();
+    // A node that is down has a problem of its own.
+    for DriverStatus { node, report, .. } in drivers.iter().filter(|driver| driver.is_up) {
+        let log = format!("on {node}, see 'journalctl -u pulsar-volumes', or volumes.log in the state directory");
+        let absent = report.absence.iter().map(|why| format!("the driver of the volumes does not run on {node}: {why}"));
+        let troubles = report.parts.iter().filter_map(|(name, part)| Some((name, part.trouble.as_ref()?)));
+        for what in absent.chain(troubles.map(|(name, why)| format!("the driver for {name} fails on {node}: {why}"))) {
+            problems.push(Problem { code: "driver_down".into(), level: Level::Warning, what, action: log.clone() });
+        }
+        for what in report.broken.iter().map(|what| format!("on {node}, {what}")) {
+            let action = format!("stop or restart these containers on {node}");
+            problems.push(Problem { code: "volume_broken".into(), level: Level::Warning, what, action });
+        }
+    }
+    for fs in status.filesystems.iter().filter(|fs| fs.used_bytes.is_some()) {
+        let sizes = volumes.iter().filter(|volume| volume.fs == fs.name).filter_map(|volume| volume.size_bytes);
+        if let Some(sum) = sizes.reduce(u64::saturating_add).filter(|sum| *sum > fs.size_bytes) {
+            let (name, sum, size) = (&fs.name, human(sum), human(fs.size_bytes));
+            let what = format!("the volumes of {name} may grow to {sum}, but it can hold only {size}");
+            let action = "add a disk before they fill, or lower a size with 'pulsar volume resize'".into();
+            problems.push(Problem { code: "volumes_too_large".into(), level: Level::Warning, what, action });
+        }
+    }
+    status.problems.extend(problems);
+    status.problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
+    (status.volumes, status.drivers) = (volumes, drivers);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::status::{Facts, SpaceUse, assess};
+    use crate::testing::{facts, three, view};
+
+    #[test]
+    fn volumes_and_drivers_have_problems() {
+        let codes = |sizes: [u64; 2], is_up, report| {
+            let space = [("data".into(), SpaceUse { size_bytes: 1000, used_bytes: 0 })].into();
+            let mut status = assess(&view(three()), &Facts { space, ..facts() });
+            let volumes = sizes.map(|size| VolumeStatus { fs: "data".into(), size_bytes: Some(size), ..VolumeStatus::default() });
+            add_to(&mut status, volumes.into(), vec![DriverStatus { node: "n2".into(), is_up, report }]);
+            Vec::from_iter(status.problems.into_iter().map(|problem| problem.code))
+        };
+        let bad = DriverReport { absence: Some("why".into()), broken: vec!["what".into()], ..DriverReport::default() };
+        assert!(codes([500, 500], false, bad.clone()).is_empty());
+        assert_eq!(codes([2, u64::MAX], true, bad), ["driver_down", "volume_broken", "volumes_too_large"]);
+    }
+}

@@ -1,0 +1,332 @@
+//! `pulsar volume` and `pulsar docker`. The crate `volumes` does the work, in this process.
+
+mod driver;
+mod link;
+
+pub(super) use driver::{disable, enable, unmount_unused};
+
+use super::Place;
+use super::leave::{confirm, confirm_deletion};
+use crate::show::{json, table};
+use clap::{Args, Subcommand};
+use daemon::settings::Settings;
+use daemon::volumes::Driver;
+use link::Link;
+use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
+use node::report::size::{Size, human};
+use node::report::status::SCHEMA_VERSION;
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::IsTerminal;
+use std::sync::Arc;
+use volumes::{Access, Error, Handle, Kind, Name, Site, Spec, Volumes};
+
+/// The place at which Docker looks for the plugin `pulsar`.
+const DOCKER_SOCKET: &str = "/run/docker/plugins/pulsar.sock";
+
+#[derive(Debug, Subcommand)]
+pub(super) enum VolumeCommand {
+    /// Create a volume: a directory with a quota, for containers
+    Create {
+        #[command(flatten)]
+        new: NewVolume,
+        /// Copy the files of this volume; NAME@SNAPSHOT copies an earlier state, and FS:/PATH any directory
+        #[arg(long, value_name = "SOURCE")]
+        from: Option<String>,
+    },
+    /// Create a volume as a copy of another one, which may be in use
+    Clone {
+        /// The volume to copy; NAME@SNAPSHOT copies an earlier state, and FS:/PATH any directory
+        source: String,
+        #[command(flatten)]
+        new: NewVolume,
+    },
+    /// List the volumes, with their space and the nodes that use them
+    List(super::Format),
+    /// Change the size of a volume, also while it is in use
+    Resize {
+        #[command(flatten)]
+        volume: Which,
+        /// The new limit on its space, such as 20G, or 'none'
+        #[arg(value_parser = limit)]
+        size: Limit,
+    },
+    /// Return the files of a volume to a snapshot. No container may use it meanwhile
+    Restore {
+        #[command(flatten)]
+        volume: Which,
+        /// A snapshot of its file system, as 'pulsar snapshot list pulsar.volumes' shows them
+        snapshot: String,
+        /// Take no snapshot of the present first. The restore then cannot be undone
+        #[arg(long)]
+        no_save: bool,
+        /// Do not ask. The command asks only on a terminal
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Delete a volume with all its data. No container may use it
+    Remove {
+        #[command(flatten)]
+        volume: Which,
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Print the directory with a volume's files on this node
+    Path(Which),
+    /// Run the driver for Docker and Kubernetes. pulsard starts it when the cluster needs it
+    Serve {
+        /// Run in the background
+        #[arg(long, hide = true)]
+        detach: bool,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum DockerCommand {
+    /// Offer the volume driver 'pulsar' to Docker on all nodes, also on those that join later
+    Enable,
+    /// End that offer. It refuses while a container uses a volume, and deletes no data
+    Disable,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct NewVolume {
+    /// Name of the new volume; FS:NAME puts it into another file system than pulsar.volumes
+    name: Name,
+    /// The limit on its space, such as 10G [default: that of its source, or none]
+    #[arg(long, value_parser = size)]
+    size: Option<u64>,
+    /// Let only one node use it at a time, as a database needs
+    #[arg(long)]
+    exclusive: bool,
+    /// Never kill its containers, even if they get errors until their restart
+    #[arg(long)]
+    no_restart: bool,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Which {
+    /// Name of the volume, or NAMESPACE/CLAIM in Kubernetes
+    #[arg(value_name = "VOLUME")]
+    text: String,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limit(Option<u64>);
+
+fn size(text: &str) -> Result<u64, String> {
+    text.parse().and_then(Size::of_storage)
+}
+
+fn limit(text: &str) -> Result<Limit, String> {
+    (!text.eq_ignore_ascii_case("none")).then(|| size(text)).transpose().map(Limit)
+}
+
+pub(super) fn failure(error: Error) -> Failure {
+    Failure::new(error.message)
+}
+
+fn link(place: &Place) -> Outcome<(Link, Settings)> {
+    let (client, config) = (place.client()?, place.config_file());
+    if !nix::unistd::geteuid().is_root() {
+        bail!("this command needs root; try with sudo");
+    }
+    let settings = Settings::load(&config)?;
+    // The table of mounts has no links in its paths.
+    let run_dir = Driver::of(&settings).run_dir;
+    let mounts = linux::mounts::mount_point(&run_dir).unwrap_or(run_dir).join("mounts");
+    Ok((Link { client, config, mounts }, settings))
+}
+
+/// The volumes of the selected node.
+pub(super) fn open(place: &Place) -> Outcome<Volumes> {
+    let (link, settings) = link(place)?;
+    let Driver { run_dir, settings: copy, owns_machine, .. } = Driver::of(&settings);
+    // The nodes of a local cluster would take the machine's socket from each other.
+    let usual = || if owns_machine { DOCKER_SOCKET.into() } else { run_dir.join("docker.sock") };
+    let docker_socket = settings.docker_socket.unwrap_or_else(usual);
+    let site =
+        Site { node: settings.name, run_dir, settings: copy, docker_socket, kubelet_dir: settings.kubelet_dir, owns_machine };
+    Ok(Volumes::new(Arc::new(link), site))
+}
+
+/// Reads a handle, in which a claim may stand for its volume.
+fn resolve(volumes: &Volumes, text: &str) -> Outcome<Handle> {
+    if !text.contains('/') || text.contains(":/") {
+        return text.parse().map_err(failure);
+    }
+    let (claim, snapshot) = text.find('@').map_or((text, ""), |at| text.split_at(at));
+    let mut names = Vec::new();
+    for fs in volumes.filesystems().map_err(failure)? {
+        let own = volumes.list(&fs).map_err(failure)?.into_iter().filter(|(_, spec)| spec.owner == claim);
+        names.extend(own.map(|(name, _)| name.to_string()));
+    }
+    match &names[..] {
+        [name] => format!("{name}{snapshot}").parse().map_err(failure),
+        [] => bail!("no volume belongs to the claim {claim:?}; see 'pulsar volume list'"),
+        _ => bail!("several volumes have belonged to the claim {claim:?}; name one of {}", names.join(", ")),
+    }
+}
+
+impl Which {
+    fn name(&self, volumes: &Volumes) -> Outcome<Name> {
+        match resolve(volumes, &self.text)? {
+            Handle::Volume(name) => Ok(name),
+            other => Err(Failure::new(format!("{other} is no volume; see 'pulsar volume list'")).code(EXIT_USAGE)),
+        }
+    }
+}
+
+pub(super) fn run(place: &Place, command: VolumeCommand) -> Outcome<u8> {
+    let volumes = &open(place)?;
+    match command {
+        VolumeCommand::Create { new, from } => create(volumes, &new, from.as_deref())?,
+        VolumeCommand::Clone { source, new } => create(volumes, &new, Some(&source))?,
+        VolumeCommand::List(format) => list(volumes, format.json)?,
+        VolumeCommand::Resize { volume, size } => resize(volumes, &volume.name(volumes)?, size)?,
+        VolumeCommand::Restore { volume, snapshot, no_save, yes } => {
+            let name = volume.name(volumes)?;
+            volumes.path(&format!("{name}@{snapshot}").parse().map_err(failure)?).map_err(failure)?;
+            if !yes && std::io::stdin().is_terminal() {
+                let present = if no_save { "The present is lost" } else { "A snapshot keeps the present" };
+                confirm(&format!("This returns all files of the volume {name} to {snapshot}. {present}."))?;
+            }
+            let (path, mut code) = (volumes.path(&Handle::Volume(name.clone())).map_err(failure)?, Ok(0));
+            let mut restore = || {
+                code = super::restore::directory(place, name.fs(), &snapshot, &path, no_save);
+                Ok(())
+            };
+            volumes.alone(&name, &mut restore).map_err(failure)?;
+            return code;
+        }
+        VolumeCommand::Remove { volume, yes } => remove(volumes, &volume.name(volumes)?, yes)?,
+        VolumeCommand::Path(volume) => say!("{}", volumes.path(&resolve(volumes, &volume.text)?).map_err(failure)?.display()),
+        VolumeCommand::Serve { detach } => return driver::serve(place, detach),
+    }
+    Ok(0)
+}
+
+pub(super) fn docker(place: &Place, command: &DockerCommand) -> Outcome<u8> {
+    if matches!(command, DockerCommand::Disable) {
+        return disable(place, "docker").map(|()| 0);
+    }
+    enable(place, "docker", "")?;
+    let socket = open(place)?.site.docker_socket;
+    if socket.as_os_str() != DOCKER_SOCKET {
+        say!("Docker finds this node's driver after:  mkdir -p /run/docker/plugins; ln -s {} {DOCKER_SOCKET}", socket.display());
+    }
+    say!("Next:  docker volume create -d pulsar -o size=10G NAME");
+    Ok(0)
+}
+
+fn create(volumes: &Volumes, new: &NewVolume, from: Option<&str>) -> Outcome<()> {
+    let (name, from) = (&new.name, from.map(|from| resolve(volumes, from)).transpose()?);
+    let spec = Spec { size_bytes: new.size, is_exclusive: new.exclusive, never_restarts: new.no_restart, ..Spec::default() };
+    let created = volumes.create(name, &spec, from.as_ref());
+    // This or an earlier attempt may have left files, and no driver may run.
+    if !matches!(created, Err(Error { kind: Kind::Unavailable, .. })) {
+        let _ = volumes.tidy(name.fs());
+    }
+    let (is_new, found) = (created.map_err(failure)?, volumes.spec(name).map_err(failure)?);
+    let size_bytes = spec.size_bytes.or(from.as_ref().and(found.size_bytes));
+    match (is_new, found == Spec { size_bytes, ..spec }) {
+        (true, _) => say!("created the volume {name}"),
+        // A script that wants a copy must not continue with other files.
+        (false, true) if from.is_none() => say!("the volume {name} exists already"),
+        (false, _) => bail!("the volume {name} exists already, and stays as it is; see 'pulsar volume list'"),
+    }
+    Ok(())
+}
+
+fn resize(volumes: &Volumes, name: &Name, Limit(size): Limit) -> Outcome<()> {
+    use std::os::unix::fs::MetadataExt;
+    let path = volumes.path(&Handle::Volume(name.clone())).map_err(failure)?;
+    let dir = path.metadata().context(|| format!("cannot open {}", path.display()))?.ino();
+    let used = volumes.daemon.usage(name.fs(), Some(dir)).map_err(failure)?.first().map_or(0, |usage| usage.used_bytes);
+    if size.is_some_and(|size| size < used) {
+        bail!("the volume {name} holds {} already; choose a larger size, or remove files", human(used));
+    }
+    volumes.resize(name, size).map_err(failure)?;
+    say!("the volume {name} has {}", size.map_or_else(|| "no limit".into(), |size| format!("the size {}", human(size))));
+    Ok(())
+}
+
+fn remove(volumes: &Volumes, name: &Name, yes: bool) -> Outcome<()> {
+    let found = volumes.spec(name);
+    if let Err(error @ Error { kind: Kind::NotFound, .. }) = found {
+        // An earlier attempt may have ended after its rename.
+        return volumes.tidy(name.fs()).and(Err(error)).map_err(failure);
+    }
+    if let Ok(Spec { kubernetes: Some(_), owner, .. }) = &found {
+        eprintln!("warning: the volume {name} was made for the claim {owner:?}, and Kubernetes does not hear of its removal");
+    }
+    if !yes {
+        confirm_deletion("volume", &name.to_string())?;
+    }
+    volumes.remove(name).map_err(failure)?;
+    say!("removed the volume {name}");
+    volumes.tidy(name.fs()).map_err(failure)
+}
+
+/// A line of `pulsar volume list`.
+#[derive(Serialize)]
+struct Listed {
+    name: String,
+    fs: String,
+    owner: String,
+    used_bytes: Option<u64>,
+    size_bytes: Option<u64>,
+    is_exclusive: bool,
+    nodes: BTreeSet<String>,
+}
+
+fn listed(volumes: &Volumes, fs: &str) -> volumes::Result<Vec<Listed>> {
+    let all = volumes.list(fs)?;
+    if all.is_empty() {
+        return Ok(Vec::new());
+    }
+    let usage = BTreeMap::from_iter(volumes.daemon.usage(fs, None)?.into_iter().map(|usage| (usage.path.clone(), usage)));
+    let tenancies = volumes.daemon.tenancies(fs)?;
+    let describe = |(name, spec): (Name, Spec)| {
+        let usage = usage.get(&format!("/{}", name.data().display()));
+        let tenants = tenancies.iter().filter(|tenancy| tenancy.is_held && usage.is_some_and(|usage| usage.dir == tenancy.dir));
+        Listed {
+            name: name.to_string(),
+            fs: fs.into(),
+            owner: spec.owner,
+            used_bytes: usage.map(|usage| usage.used_bytes),
+            size_bytes: usage.map_or(spec.size_bytes, |usage| usage.size_bytes),
+            is_exclusive: spec.is_exclusive || tenants.clone().any(|tenancy| tenancy.access > Access::Shared),
+            nodes: tenants.map(|tenancy| tenancy.node.clone()).collect(),
+        }
+    };
+    Ok(all.into_iter().map(describe).collect())
+}
+
+fn list(volumes: &Volumes, as_json: bool) -> Outcome<()> {
+    let mut all = Vec::new();
+    for fs in volumes.filesystems().map_err(failure)? {
+        all.extend(listed(volumes, &fs).map_err(failure)?);
+    }
+    let or_dash = |text: String| if text.is_empty() { "-".into() } else { text };
+    let row = |own: &Listed| {
+        let nodes =
+            or_dash(Vec::from_iter(own.nodes.iter().cloned()).join(", ")) + if own.is_exclusive { " (exclusive)" } else { "" };
+        let (used, size) = (own.used_bytes.map(human).unwrap_or_default(), own.size_bytes.map_or_else(|| "none".into(), human));
+        vec![own.name.clone(), or_dash(own.owner.escape_debug().to_string()), or_dash(used), size, nodes]
+    };
+    if as_json {
+        json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "volumes": all }))?;
+    } else if all.is_empty() {
+        say!("no volumes");
+    } else {
+        table(&["NAME", "FOR", "USED", "SIZE", "IN USE ON"], all.iter().map(row));
+    }
+    Ok(())
+}
+
+#[test]
+fn the_daemon_knows_the_same_name() {
+    assert_eq!(volumes::FS_NAME, node::report::volumes::FS_NAME);
+}
