@@ -16,6 +16,7 @@ use cluster::config::{Command, Config, Level, PoolCommand, Standing, Tenancy, Te
 use cluster::{FsId, VecSet};
 use fs::Ino;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// The interval between two looks at the processes that have tenancies.
@@ -30,7 +31,7 @@ impl Node {
     pub async fn order_tenancies(&self, name: &str, order: TenancyOrder, answers: &Answers) -> Outcome<Answer> {
         if order == TenancyOrder::List {
             // Before this node is a member, it may know an old configuration.
-            if !self.was_member.load(std::sync::atomic::Ordering::Relaxed) {
+            if !self.was_member.load(Ordering::Relaxed) {
                 self.until_member().await?;
             }
             return Ok(answer(self.tenancies(find_fs(&self.config(), name)?), Vec::new()));
@@ -41,8 +42,7 @@ impl Node {
     /// The tenancies of a file system, as far as this node knows them.
     pub fn tenancies(&self, fs: FsId) -> Vec<TenancyStatus> {
         let config = self.config();
-        let all = config.snapshots_of(fs).tenancies.all().filter(|own| config.nodes.contains_key(&own.node));
-        all.map(|own| self.describe_tenancy(&config, own)).collect()
+        config.snapshots_of(fs).tenancies.all().map(|own| self.describe_tenancy(&config, own)).collect()
     }
 
     /// This node's tenancies that have a fence, each with its file system.
@@ -132,7 +132,12 @@ impl Node {
 
     /// Waits until this node's commits follow the newest tenancies, and flushes the earlier ones.
     async fn follow_revision(&self, id: FsId) {
-        self.sld.disk(id).catch_up(self.config().snapshots_of(id).revision).await;
+        let mut views = self.cluster.view();
+        tokio::select! {
+            biased;
+            _ = views.wait_for(|view| !view.config.filesystems.contains_key(&id)) => {}
+            _ = async { self.sld.disk(id).catch_up(self.config().snapshots_of(id).revision).await } => {}
+        }
     }
 
     async fn end_tenancies(&self, id: FsId, end: TenancyCommand) -> Outcome<()> {

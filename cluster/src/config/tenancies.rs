@@ -4,7 +4,7 @@
 //! - No two tenancies conflict, unless one of them is lost.
 //! - A node loses a tenancy only while it is down. So it knows of the loss before it gets a token again.
 //! - Only the node itself ends its fence.
-//! - Each change raises the revision of the snapshots. So no commit passes that was prepared for other tenancies.
+//! - Each command with an effect raises the revision of the snapshots. So no commit passes that was prepared for other tenancies.
 //!
 //! Excludes: the commit that the fence refuses (`fs`), and the unwritten changes that it drops (`sld`).
 
@@ -166,13 +166,17 @@ impl Config {
         all.filter(|other| other.keeps_out(new) && self.nodes.get(&other.node).is_some_and(|node| node.up)).collect()
     }
 
+    /// A node that has left the cluster can release nothing.
+    pub(super) fn forget_removed_tenants(&mut self) {
+        self.snapshots.values_mut().for_each(|own| own.tenancies.end(&|own| !self.nodes.contains_key(&own.node)));
+    }
+
     pub(super) fn change_tenancies(&mut self, fs: FsId, command: &TenancyCommand) -> Result<(), Applied> {
         if self.level < Level::TENANCIES {
             return Err(refuse("not all nodes have reported a version with tenancies yet"));
         }
         self.filesystem(fs)?;
         let mut all = self.snapshots_of(fs).tenancies.clone();
-        all.end(&|own| !self.nodes.contains_key(&own.node));
         match command {
             TenancyCommand::Take(_, new) if !(1..=USER_BYTES_MAX).contains(&new.user.len()) => {
                 return Err(refuse(format!("the user of a tenancy needs a name of 1 to {USER_BYTES_MAX} bytes")));
@@ -292,6 +296,7 @@ mod tests {
         take(&mut config, 2, "c", Shared);
         assert_eq!(change(&mut config, &Expire(NodeId(1), Term::default())).unwrap().len(), 2);
         config.nodes.remove(&NodeId(2));
+        config.forget_removed_tenants();
         assert_eq!(change(&mut config, &Expire(NodeId(1), term)).unwrap(), []);
         assert!(config.snapshots_of(FS).tenancies.is_empty());
     }
