@@ -55,6 +55,7 @@ mod stalls;
 mod stores;
 mod support;
 mod sync_command;
+mod tenancies;
 mod troupes;
 mod upgrades;
 mod volumes;
