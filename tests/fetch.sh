@@ -1,13 +1,14 @@
 #!/bin/bash
-# Gets what only some tests need into a directory of its own: `fetch.sh criu|redis-tests|kv-clients|engines DIR`. It installs
-# nothing, and uses the mirrors that this machine has.
+# Gets what only some tests need into a directory of its own: `fetch.sh criu|redis-tests|kv-clients|engines|old-kernel DIR`. It
+# installs nothing, and uses the mirrors that this machine has.
 #
 #   criu         DIR/bin/criu, with its libraries. The versions before 4.2.1 fail on recent kernels, so it comes from a newer suite
 #   redis-tests  DIR/redis-tests, the test suite of Redis 7.0
 #   kv-clients   DIR/kv-clients, the libraries of docs/kv.md, from PyPI and npm
 #   engines      DIR/engines/bin, with containerd, Docker and BusyBox from Debian, and Kubernetes from conda-forge. It needs micromamba
+#   old-kernel   DIR/old-kernel.deb, Linux 6.1 of Debian 12
 set -euo pipefail
-[ $# = 2 ] || { echo "usage: $0 criu|redis-tests|kv-clients|engines DIR" >&2; exit 2; }
+[ $# = 2 ] || { echo "usage: $0 criu|redis-tests|kv-clients|engines|old-kernel DIR" >&2; exit 2; }
 dir=$(realpath -m "$2") work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 # shellcheck disable=SC2016
@@ -53,5 +54,8 @@ case $1 in
         find "$work"/debian/{bin,usr/bin,usr/sbin} "$work"/conda/bin/{etcd,kubectl,kubelet,kube-{apiserver,controller-manager,scheduler}} \
             -type f -exec mv -t "$work/engines/bin" {} +
         mv -T "$work/engines" "$dir/engines" ;;
+    old-kernel)
+        from deb bookworm install --no-install-recommends linux-image-amd64
+        mv "$work"/archives/linux-image-6.1.*.deb "$dir/old-kernel.deb" ;;
     *) echo "$0: $1 is unknown" >&2; exit 2 ;;
 esac

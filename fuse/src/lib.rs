@@ -16,6 +16,7 @@ mod serve;
 pub use caller::IsService;
 pub use fence::{BarReason, BarredProgram, Lost, LostLock};
 pub use kernel::Lifetime;
+pub use kernel::unanswered::Unanswered;
 pub use mount::{
     Begun, Child, Detached, MountOptions, TRANSFER_MAX, UnknownOption, Unmount, begin, kernel_lacks, mount, remount, replace,
     split_options, unmount,

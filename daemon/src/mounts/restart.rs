@@ -18,7 +18,7 @@ use crate::disks::labels::Labels;
 use crate::settings::Settings;
 use cluster::Layer;
 use fs::ops::Opens;
-use fuse::{Farewell, Ledger, OldTables, Passed, Paused, Remains};
+use fuse::{Farewell, Ledger, OldTables, Passed, Paused, Remains, Unanswered};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use node::Notice;
 use node::failure::{Context, Failure, Outcome, bail};
@@ -35,8 +35,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// The version of the hand-over, with everything in it. Version 1 passes no holders, and version 2 no ledgers. In
-/// version 3 the ledgers have no names.
-const VERSION: u8 = 4;
+/// version 3 the ledgers have no names. Version 5 appends the unanswered requests.
+const VERSION: u8 = 5;
+/// The version that the release before this one inherits.
+const PREVIOUS: u8 = 4;
 /// How long a step may take after its last write.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 /// How long programs may run during the first flush. Those that keep writing would otherwise double the time of a slow one.
@@ -96,6 +98,7 @@ pub(crate) struct Inherited {
 /// Takes what the previous daemon has left. Call this only once, before anything that can fail or start a process.
 pub(crate) fn inherit() -> io::Result<Inherited> {
     let mut fds = descriptors::take_inherited();
+    // The descriptor of a mount has the name `listed-N` instead if the state has its unanswered requests.
     for (_, fuse) in fds.iter().filter(|(name, _)| name.starts_with("mount-")) {
         // Whatever fails later, the holder then knows that no daemon has begun these requests. A mount that is gone still needs
         // its session, which releases its files and locks.
@@ -108,8 +111,12 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
     let known = bytes.split_first().filter(|(version, _)| can_inherit(**version));
     let (version, body) = known.ok_or_else(|| io::Error::other("its version is too different"))?;
     let missing = || io::Error::other("a descriptor is missing");
+    let mut unanswered = Vec::<Vec<Unanswered>>::new();
     let (locks, opens, saved) = if *version >= 3 {
-        let Saved::<Farewell> { locks, opens, mounts } = postcard::from_bytes(body).map_err(io::Error::other)?;
+        let (Saved::<Farewell> { locks, opens, mounts }, rest) = postcard::take_from_bytes(body).map_err(io::Error::other)?;
+        if *version > PREVIOUS {
+            unanswered = postcard::from_bytes(rest).map_err(io::Error::other)?;
+        }
         let with_ledger = |(number, (mounted, farewell))| {
             let (_, ledger) = take(&|name| name == format!("ledger-{number}")).ok_or_else(missing)?;
             Ok((mounted, (Ledger::open(ledger.as_fd())?, farewell)))
@@ -122,13 +129,13 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
         let convert = |(mounted, tables): (_, OldTables)| Ok((mounted, tables.convert(appendices.next().unwrap_or_default())?));
         (locks, opens, mounts.into_iter().map(convert).collect::<io::Result<_>>()?)
     };
-    let mut mounts = Vec::new();
+    let (mut mounts, mut unanswered) = (Vec::new(), unanswered.into_iter());
     for (number, (mounted, (ledger, farewell))) in saved.into_iter().enumerate() {
-        let (mount, holder) = (format!("mount-{number}"), format!("holder-{number}-"));
-        let (_, fuse) = take(&|name| name == mount).ok_or_else(missing)?;
+        let (mount, holder) = ([format!("mount-{number}"), format!("listed-{number}")], format!("holder-{number}-"));
+        let (_, fuse) = take(&|name| mount.iter().any(|mount| name == mount)).ok_or_else(missing)?;
         let holder =
             take(&|name| name.starts_with(&holder)).and_then(|(name, fd)| MountHolder::inherit(&name[holder.len()..], fd));
-        let predecessor = Some(Remains::after_restart(&ledger, farewell)?);
+        let predecessor = Some(Remains::after_restart(&ledger, farewell, unanswered.next().unwrap_or_default())?);
         mounts.push(Handed { mounted, session: Session { fuse, predecessor, ledger: ledger.into(), holder, hidden_root: None } });
     }
     Ok(Inherited { locks, opens, mounts, sockets: fds })
@@ -141,16 +148,18 @@ fn program() -> io::Result<PathBuf> {
     Ok(replaced.map_or_else(|| path.clone(), |path| std::ffi::OsStr::from_bytes(path).into()))
 }
 
-/// Checks that the installed program can take over. Returns its path.
-async fn successor() -> Outcome<PathBuf> {
+/// Checks that the installed program can take over. Returns its path, and the version of the hand-over.
+async fn successor() -> Outcome<(PathBuf, u8)> {
     let program = program().context(|| "cannot find this program".into())?;
     let what = || format!("cannot run {}", program.display());
-    let mut trial = tokio::process::Command::new(&program);
-    let trial = trial.arg0("pulsard").arg(format!("--can-inherit={VERSION}")).output().await.context(what)?;
-    if trial.stdout != b"true\n" {
-        bail!("{} cannot take over mounts from this version", program.display());
+    for version in [VERSION, PREVIOUS] {
+        let mut trial = tokio::process::Command::new(&program);
+        let trial = trial.arg0("pulsard").arg(format!("--can-inherit={version}")).output().await.context(what)?;
+        if trial.stdout == b"true\n" {
+            return Ok((program, version));
+        }
     }
-    Ok(program)
+    bail!("{} cannot take over mounts from this version", program.display());
 }
 
 impl Mounts {
@@ -192,8 +201,8 @@ impl Commands {
     /// Replaces this process's program with the installed one. Returns only if that fails.
     pub(crate) async fn restart(&self) -> Outcome<std::convert::Infallible> {
         self.check_settings()?;
-        let program = successor().await?;
-        let handover = self.hand_over(false).await?;
+        let (program, version) = successor().await?;
+        let handover = self.hand_over(false, version).await?;
         Err(descriptors::exec(&program, &handover.fds)).context(|| format!("cannot run {}", program.display()))
     }
 
@@ -201,7 +210,7 @@ impl Commands {
     /// holders get the mounts if the next daemon cannot take them.
     pub(crate) async fn leave_to_systemd(&self) -> Outcome<std::convert::Infallible> {
         let successor = successor().await;
-        let handover = self.hand_over(true).await?;
+        let handover = self.hand_over(true, successor.as_ref().map_or(VERSION, |(_, version)| *version)).await?;
         match successor {
             Ok(_) => descriptors::store(&handover.fds).context(|| "cannot pass the mounts to systemd".into())?,
             // In systemd's store, nothing would limit the time that programs wait.
@@ -212,7 +221,7 @@ impl Commands {
     }
 
     /// `must`: whether a refusal would turn the restart into a stop.
-    async fn hand_over(&self, must: bool) -> Outcome<Handover> {
+    async fn hand_over(&self, must: bool, version: u8) -> Outcome<Handover> {
         let end = tokio::time::Instant::now() + HANDOVER_TIME_MAX;
         // A daemon that is about to join can still pass its locks and its services on.
         let _ = tokio::time::timeout(JOIN_MAX, self.mounts.resumed()).await;
@@ -232,12 +241,12 @@ impl Commands {
         let _ = tokio::time::timeout(IDLE_MAX, self.node.mirror().checkpoint()).await;
         tokio::select! {
             biased;
-            handover = self.pause_and_save(must) => handover,
+            handover = self.pause_and_save(must, version) => handover,
             _ = tokio::time::timeout_at(end, self.node.writes_stand_still(IDLE_MAX)) => Err(late()),
         }
     }
 
-    async fn pause_and_save(&self, must: bool) -> Outcome<Handover> {
+    async fn pause_and_save(&self, must: bool, version: u8) -> Outcome<Handover> {
         let (cluster, what) = (self.node.cluster(), || "cannot save the mounts".to_owned());
         let life = || self.node.config().nodes.get(&cluster.local()).filter(|node| node.up).map(|node| node.incarnation);
         self.mounts.resumed().await;
@@ -257,9 +266,12 @@ impl Commands {
         cluster.view().wait_for(|view| view.recovered == Layer::Fs).await.context(what)?;
         let (mut saved, mut fds) = (Saved { locks: self.node.locks().0.bequeath(), opens, mounts: Vec::new() }, Named::new());
         let (has_holders, mut all_paused) = (passing.iter().all(|mount| mount.holder.is_some()), Vec::new());
+        let mut requests = Vec::new();
         for (number, Passing { mounted, paused, holder }) in passing.into_iter().enumerate() {
-            let Passed { fuse, ledger, farewell } = paused.save().context(what)?;
-            fds.extend([(format!("mount-{number}"), fuse), (format!("ledger-{number}"), ledger)]);
+            let Passed { fuse, ledger, farewell, unanswered } = paused.save(version > PREVIOUS).context(what)?;
+            let name = if unanswered.is_some() { "listed" } else { "mount" };
+            requests.push(unanswered.unwrap_or_default());
+            fds.extend([(format!("{name}-{number}"), fuse), (format!("ledger-{number}"), ledger)]);
             fds.extend(holder.map(|(name, socket)| (format!("holder-{number}-{name}"), socket)));
             saved.mounts.push((mounted, farewell));
             all_paused.push(paused);
@@ -268,7 +280,7 @@ impl Commands {
             bail!("this node was cut off from its cluster; try again");
         }
         let mut file = File::from(memfd_create("pulsar-handover", MFdFlags::MFD_CLOEXEC).context(what)?);
-        file.write_all(&postcard::to_extend(&saved, vec![VERSION]).context(what)?).context(what)?;
+        file.write_all(&postcard::to_extend(&(saved, requests), vec![version]).context(what)?).context(what)?;
         fds.push(("state".into(), file.into()));
         fds.extend(sockets);
         tracing::info!("pulsard is restarting, and keeps its mounts");

@@ -13,6 +13,7 @@ pub(super) mod page_twins;
 pub(super) mod probe;
 pub(super) mod replies;
 pub(super) mod resume;
+pub(super) mod unanswered;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,18 +1,26 @@
 //! Starts a session on a connection that another process has served.
 //!
-//! The kernel sends `INIT` only once, but `fuser` begins every session with it. So `fuser` gets a copy from a socket, and the
-//! real descriptor then takes the socket's number.
+//! The kernel sends `INIT` only once, but `fuser` begins every session with it. So `fuser` gets a copy from a socket, followed by
+//! the requests that the other process has left unanswered. The real descriptor then takes the socket's number.
 
 use super::invalidate::Device;
-use fuser::{Config, Filesystem, InitFlags, KernelConfig, Session, SessionACL};
+use super::unanswered::Unanswered;
+use fuser::{Config, Filesystem, InitFlags, KernelConfig, Notifier, Session, SessionACL};
 use nix::errno::Errno;
 use nix::libc;
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 use serde::{Deserialize, Serialize};
-use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::os::unix::net::UnixDatagram;
+use std::fs::File;
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::time::Duration;
 
 const FUSE_INIT: u32 = 26;
+/// The socket has room for this many requests, so no write to it waits.
+const BATCH: usize = 16;
+const POLL: Duration = Duration::from_micros(200);
+/// The room for a reply to `INIT`, or to an unanswered request.
+const REPLY_BYTES: usize = 1024;
 
 /// The version and the features from the kernel's `INIT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -57,12 +65,60 @@ impl Greeting {
         words.into_iter().flat_map(u32::to_ne_bytes).collect()
     }
 
-    pub(crate) fn resume<F: Filesystem>(self, fs: F, fuse: OwnedFd, config: Config) -> io::Result<Session<F>> {
-        let (kernel, socket) = UnixDatagram::pair()?;
-        kernel.send(&self.encode())?;
-        let session = Session::from_fd(fs, socket.into(), SessionACL::All, config)?;
-        // SAFETY: both descriptors are open. The session keeps owning its number, and has no threads yet.
-        Errno::result(unsafe { libc::dup3(fuse.as_raw_fd(), session.as_fd().as_raw_fd(), libc::O_CLOEXEC) })?;
-        Ok(session)
+    /// Makes a session that reads from a socket until [`Replay::run`].
+    pub(crate) fn resume<F: Filesystem>(self, fs: F, fuse: OwnedFd, config: Config) -> io::Result<(Session<F>, Replay)> {
+        let (kernel, socket) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
+        let (mut kernel, unread, readers) = (File::from(kernel), Device::new(socket.try_clone()?), config.n_threads.unwrap_or(1));
+        kernel.write_all(&self.encode())?;
+        let session = Session::from_fd(fs, socket, SessionACL::All, config)?;
+        let _reply = kernel.read(&mut [0; REPLY_BYTES])?;
+        let (number, _owner) = (session.as_fd().as_raw_fd(), session.notifier());
+        Ok((session, Replay { kernel, unread, fuse: fuse.into(), readers, number, _owner }))
+    }
+}
+
+/// Plays the kernel for a session that has just resumed.
+pub(crate) struct Replay {
+    kernel: File,
+    /// The session's end of the socket.
+    unread: Device,
+    fuse: File,
+    readers: usize,
+    /// The session's descriptor. `_owner` keeps it open, even if the session ends.
+    number: RawFd,
+    _owner: Notifier,
+}
+
+impl Replay {
+    /// Gives the session these requests, and then connects it to the kernel. The session must be running if there are any.
+    pub(crate) fn run(self, requests: &[Unanswered], has_ended: impl Fn() -> bool) -> io::Result<()> {
+        let Replay { mut kernel, unread, mut fuse, readers, number, _owner } = self;
+        for batch in requests.chunks(BATCH) {
+            batch.iter().try_for_each(|request| kernel.write_all(&request.encode()))?;
+            while unread.has_requests_within(Duration::ZERO) {
+                if has_ended() {
+                    return Ok(());
+                }
+                std::thread::sleep(POLL);
+            }
+        }
+        // SAFETY: both descriptors are open, and the session keeps owning its number. Each call of its threads reaches either
+        // the socket or the kernel.
+        Errno::result(unsafe { libc::dup3(fuse.as_raw_fd(), number, libc::O_CLOEXEC) })?;
+        // A thread that waits for the socket notices the change only after another request.
+        (0..readers).try_for_each(|_| kernel.write_all(&Unanswered::nothing().encode()))?;
+        drop(unread);
+        // The socket ends with the last call that uses it, so no reply stays behind.
+        let mut reply = [0; REPLY_BYTES];
+        loop {
+            match kernel.read(&mut reply) {
+                Ok(0) => return Ok(()),
+                // This fails only if the caller or the mount is gone.
+                Ok(length) => _ = fuse.write(&reply[..length]),
+                // The socket has ended with unread requests. That error comes before the replies.
+                Err(error) if matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::Interrupted) => {}
+                Err(error) => return Err(error),
+            }
+        }
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! 1. The old process stops its `readers` if it can, and shuts the mount's `door`. It invalidates cached attributes, makes all writes
 //!    durable, and adds a [`Farewell`] to the ledger.
-//! 2. The new process inherits the ledger and the descriptor of /dev/fuse, and calls [`requeue`].
+//! 2. The new process inherits the ledger, the descriptor of /dev/fuse, and the requests that the old one has left [`Unanswered`].
+//!    If the old process could not list those, the new one calls [`requeue`], which needs Linux 6.9.
 //! 3. It reads the mount's `remains` as after a crash, and serves the requests that have waited.
 //!
 //! Excludes: how descriptors and the farewell travel (the daemon), and the locks themselves (`sld::Bequest`).
@@ -11,6 +12,7 @@ use super::ledger::Ledger;
 use crate::kernel::cached::saved::Removed;
 use crate::kernel::invalidate::Device;
 use crate::kernel::resume::Greeting;
+use crate::kernel::unanswered::Unanswered;
 use crate::requests::context::Context;
 use crate::requests::door::Door;
 use crate::requests::peer::Peer;
@@ -21,6 +23,9 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
+
+/// After this many attempts to stop the readers, a restart relies on the kernel to send requests again, if it can.
+const ATTEMPTS: usize = 5;
 
 /// The facts that would cost too much in the ledger, and that only a planned restart saves. If their encoding or the features of
 /// the session change, the daemon's hand-over needs a new version.
@@ -43,6 +48,8 @@ pub struct Passed {
     pub ledger: OwnedFd,
     /// The facts that the ledger lacks.
     pub farewell: Farewell,
+    /// `None` if the next daemon must call [`requeue`].
+    pub unanswered: Option<Vec<Unanswered>>,
 }
 
 /// A mount, whatever its type of disk.
@@ -51,7 +58,7 @@ pub(crate) trait Pausable: Peer {
     fn greeting(&self) -> Option<Greeting>;
     /// A descriptor of /dev/fuse and the mount's device, if the mount is visible from here.
     fn device(&self) -> Option<(OwnedFd, linux::Device)>;
-    fn save(&self) -> io::Result<Passed>;
+    fn save(&self, can_replay: bool) -> io::Result<Passed>;
 }
 
 impl Pausable for Context {
@@ -67,14 +74,26 @@ impl Pausable for Context {
         self.invalidator.device().duplicate().ok().zip(self.invalidator.device_number())
     }
 
-    fn save(&self) -> io::Result<Passed> {
+    fn save(&self, can_replay: bool) -> io::Result<Passed> {
+        let with_signal =
+            |request: Unanswered| [Some(request), self.waits.is_interrupted(request.id()).then(|| request.interrupt())];
+        let unanswered = self.door.unanswered().filter(|_| can_replay);
+        let unanswered = unanswered.map(|all| all.into_iter().flat_map(with_signal).flatten().collect());
+        if unanswered.is_none() && !self.greeting().is_some_and(Greeting::can_resend) {
+            let why = if can_replay {
+                "a request has come in between; try again"
+            } else {
+                "the installed program needs Linux 6.9 for that"
+            };
+            return Err(io::Error::other(why));
+        }
         self.settle_losses();
-        let ledger = self.ledger.share().ok_or_else(|| io::Error::other("the mount has no ledger"))?;
+        let ledger = self.ledger.descriptor().ok_or_else(|| io::Error::other("the mount has no ledger"))?;
         // The next daemon could not refuse an incomplete ledger without losing the mount.
         Ledger::open(ledger.as_fd())?;
         let (opened, removed, twins) = (self.handles.last_opened(), self.cache.all_removed(), self.twins.save());
         let farewell = Farewell { opened, removed, twins, locked: Vec::new() };
-        Ok(Passed { fuse: self.invalidator.device().duplicate()?, ledger, farewell })
+        Ok(Passed { fuse: self.invalidator.device().duplicate()?, ledger, farewell, unanswered })
     }
 }
 
@@ -83,30 +102,34 @@ pub struct Paused(Arc<dyn Pausable>);
 
 impl Paused {
     pub(crate) async fn new(mount: Arc<dyn Pausable>, directory: Option<&Path>) -> io::Result<Paused> {
-        if !mount.greeting().is_some_and(Greeting::can_resend) {
-            return Err(io::Error::other("this needs Linux 6.9 or newer"));
-        }
-        let paused = Paused(mount);
+        let (can_resend, paused) = (mount.greeting().is_some_and(Greeting::can_resend), Paused(mount));
         let door = paused.0.door();
         door.is_wanted_shut.store(true, SeqCst);
+        let attempts = if can_resend { ATTEMPTS } else { usize::MAX };
         if let Some(((fuse, device), directory)) = paused.0.device().zip(directory)
-            && door.shut_unread(|| door.readers.wake(fuse.as_raw_fd(), device, directory.to_owned())).await
+            && door.shut_unread(attempts, || door.readers.wake(fuse.as_raw_fd(), device, directory.to_owned())).await
         {
             tracing::info!("new requests to {} stay in the kernel's queue", directory.display());
-        } else {
+        } else if can_resend {
+            tracing::info!("the kernel will send the waiting requests of a mount again");
             door.shut().await;
+        } else {
+            return Err(io::Error::other(
+                "before Linux 6.9 this needs a path to the mount; unmount what covers it, or end its users",
+            ));
         }
         // The next daemon starts without tokens, so nothing would protect what the kernel has cached.
         tokio::time::sleep(paused.0.distrust()).await;
         Ok(paused)
     }
 
-    /// Everything that the next daemon needs. All writes must be durable.
+    /// Everything that the next daemon needs. All writes must be durable. `can_replay`: whether that daemon takes over
+    /// unanswered requests.
     ///
     /// # Errors
-    /// If no descriptor is left, or the ledger has overflowed.
-    pub fn save(&self) -> io::Result<Passed> {
-        self.0.save()
+    /// If no descriptor is left, the ledger has overflowed, or a request would stay without a reply.
+    pub fn save(&self, can_replay: bool) -> io::Result<Passed> {
+        self.0.save(can_replay)
     }
 }
 
@@ -117,7 +140,7 @@ impl Drop for Paused {
     }
 }
 
-/// Returns the requests that the previous process has held to the kernel's queue. Usually these are only waits for locks.
+/// Returns the requests that the previous process has held to the kernel's queue.
 ///
 /// # Errors
 /// If the mount is gone.

@@ -261,6 +261,10 @@ impl Ledger {
     /// A descriptor for the holder. `None` if the mount cannot survive a crash, as before Linux 6.9.
     pub fn share(&self) -> Option<OwnedFd> {
         self.greeting().filter(|greeting| greeting.can_resend())?;
+        self.descriptor()
+    }
+
+    pub(super) fn descriptor(&self) -> Option<OwnedFd> {
         self.slots.as_ref()?.as_fd().try_clone_to_owned().ok()
     }
 

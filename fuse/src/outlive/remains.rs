@@ -8,6 +8,7 @@ use super::handover::Farewell;
 use super::ledger::{Fact, Known, Ledger};
 use crate::caller::{Thread, Ticks};
 use crate::kernel::resume::Greeting;
+use crate::kernel::unanswered::Unanswered;
 use crate::requests::context::Context;
 use crate::requests::handles;
 use crate::requests::peer::Peer;
@@ -24,6 +25,7 @@ pub struct Remains {
     /// `None` after a crash.
     farewell: Option<Farewell>,
     greeting: Greeting,
+    unanswered: Vec<Unanswered>,
     epoch: Epoch,
     facts: Vec<Fact>,
     unsaved: BTreeSet<u64>,
@@ -43,14 +45,14 @@ impl Remains {
         let facts = ledger.facts();
         let unsaved: BTreeSet<u64> =
             facts.iter().filter_map(|fact| if let Fact::Unsaved { ino } = fact { Some(*ino) } else { None }).collect();
-        Ok(Remains { farewell: None, greeting, epoch: ledger.epoch(), facts, unsaved })
+        Ok(Remains { farewell: None, greeting, unanswered: Vec::new(), epoch: ledger.epoch(), facts, unsaved })
     }
 
     /// Reads the ledger of a daemon that has made the changes of all programs durable.
-    pub fn after_restart(ledger: &Ledger, farewell: Farewell) -> io::Result<Remains> {
+    pub fn after_restart(ledger: &Ledger, farewell: Farewell, unanswered: Vec<Unanswered>) -> io::Result<Remains> {
         // An older daemon also notes background work, which continues during the pause. No program relies on it.
         ledger.facts().into_iter().filter(|fact| fact.is_pending()).for_each(|fact| ledger.erase(fact));
-        Ok(Remains { farewell: Some(farewell), ..Remains::read(ledger)? })
+        Ok(Remains { farewell: Some(farewell), unanswered, ..Remains::read(ledger)? })
     }
 
     /// Whether the previous daemon has crashed.
@@ -97,7 +99,7 @@ impl Remains {
 
 impl Context {
     /// Takes over the remains. This node must have taken again all locks that it can get.
-    pub(crate) fn revive(&self, mut remains: Remains) -> Greeting {
+    pub(crate) fn revive(&self, mut remains: Remains) -> (Greeting, Vec<Unanswered>) {
         let has_crashed = remains.is_of_crash();
         let mut locked_files = Vec::new();
         match remains.farewell.take() {
@@ -141,7 +143,7 @@ impl Context {
         }
         // Other nodes may have changed anything meanwhile.
         self.reset();
-        remains.greeting
+        (remains.greeting, remains.unanswered)
     }
 
     /// Whether the cluster has waited for this node's restart.

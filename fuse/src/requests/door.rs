@@ -1,15 +1,25 @@
 //! The door that all work of a mount passes. It shuts before another process takes the mount over.
 //!
-//! Invariant: while the door is shut, no request is half done, and no thread of this process waits for the mount in the kernel.
+//! Invariants:
+//! - While the door is shut, no request is half done, and no thread of this process waits for the mount in the kernel.
+//! - The door knows each request that waits outside. It forgets the request before the reply.
 
 use super::readers::Readers;
+use crate::kernel::unanswered::Unanswered;
+use foldhash::HashMap;
+use fuser::RequestId;
+use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::Notify;
 
+/// The session still reads the requests of the previous daemon. This acts like `CLOSING`, but `open` does not end it.
+const REPLAYING: u64 = 1 << 60;
+/// The requests wait that the next daemon can take over.
+const SIFTING: u64 = 1 << 61;
 /// Only the daemon's own threads pass, because running requests wait for them.
 const CLOSING: u64 = 1 << 62;
 const SHUT: u64 = 1 << 63;
@@ -17,9 +27,13 @@ const POLL: Duration = Duration::from_millis(2);
 
 #[derive(Debug, Default)]
 pub(crate) struct Door {
-    /// The two flags, and the number of passes.
+    /// The flags, and the number of passes.
     state: AtomicU64,
     opened: Notify,
+    /// The requests outside that the next daemon can take over.
+    unanswered: Mutex<HashMap<RequestId, Unanswered>>,
+    /// The number of the other requests outside.
+    others: AtomicUsize,
     /// Whether a restart tries to shut the door, or has shut it. Work that can wait must not begin then.
     pub(crate) is_wanted_shut: AtomicBool,
     pub(crate) readers: Arc<Readers>,
@@ -43,47 +57,90 @@ impl Drop for Outside<'_> {
     }
 }
 
+/// The door's record of a request outside.
+struct Listed<'a>(&'a Door, Option<RequestId>);
+
+impl Drop for Listed<'_> {
+    fn drop(&mut self) {
+        match self.1 {
+            Some(id) => _ = self.0.unanswered.lock().remove(&id),
+            None => _ = self.0.others.fetch_sub(1, SeqCst),
+        }
+    }
+}
+
 impl Door {
-    fn try_enter(&self, is_ours: impl Fn() -> bool) -> Option<Pass<'_>> {
-        let may_pass = |state| state & SHUT == 0 && (state & CLOSING == 0 || is_ours());
+    fn list(&self, request: Option<&Unanswered>) -> Listed<'_> {
+        match request {
+            Some(request) => _ = self.unanswered.lock().insert(request.id(), *request),
+            None => _ = self.others.fetch_add(1, SeqCst),
+        }
+        Listed(self, request.map(Unanswered::id))
+    }
+
+    /// All requests that this process has read and not answered, oldest first. `None` if only the kernel could repeat them. The
+    /// door must be shut.
+    pub(crate) fn unanswered(&self) -> Option<Vec<Unanswered>> {
+        (self.readers.all_rest() && self.others.load(SeqCst) == 0).then(|| {
+            let mut all = Vec::from_iter(self.unanswered.lock().values().copied());
+            all.sort_by_key(|request| request.id().0);
+            all
+        })
+    }
+
+    /// `barriers` are the flags that stop all but the daemon's own threads.
+    fn try_enter(&self, barriers: u64, is_ours: impl Fn() -> bool) -> Option<Pass<'_>> {
+        let may_pass = |state| state & SHUT == 0 && (state & barriers == 0 || is_ours());
         self.state.fetch_update(SeqCst, SeqCst, |state| may_pass(state).then_some(state + 1)).ok().map(|_| Pass(self))
     }
 
-    /// Lets a request in. `is_ours` says whether one of the daemon's threads has made it.
-    pub(crate) async fn enter(&self, is_ours: impl Fn() -> bool) -> Pass<'_> {
+    /// Lets a request in. It comes with a copy if the next daemon can take it over. `is_ours` says whether one of the daemon's
+    /// threads has made it.
+    pub(crate) async fn enter(&self, request: Option<&Unanswered>, is_ours: impl Fn() -> bool) -> Pass<'_> {
+        let (barriers, mut listed) = (REPLAYING | CLOSING | request.map_or(0, |_| SIFTING), None);
         loop {
             let opened = self.opened.notified();
-            match self.try_enter(&is_ours) {
-                Some(pass) => return pass,
-                None => opened.await,
+            if let Some(pass) = self.try_enter(barriers, &is_ours) {
+                return pass;
             }
+            listed.get_or_insert_with(|| self.list(request));
+            opened.await;
         }
     }
 
     /// Lets one of the daemon's threads in.
     pub(crate) fn enter_blocking(&self) -> Pass<'_> {
         loop {
-            match self.try_enter(|| true) {
+            match self.try_enter(0, || true) {
                 Some(pass) => return pass,
                 None => std::thread::sleep(POLL),
             }
         }
     }
 
-    /// Lets the door shut during a wait that has no limit. The caller must have a pass, and its request must be repeatable.
-    pub(crate) async fn wait_outside<T>(&self, wait: impl Future<Output = T>) -> T {
+    /// Lets the door shut during a wait that has no limit. The caller must have a pass.
+    pub(crate) async fn wait_outside<T>(&self, request: &Unanswered, wait: impl Future<Output = T>) -> T {
+        let _listed = self.list(Some(request));
         self.state.fetch_sub(1, SeqCst);
         let outside = Outside(self);
         let result = wait.await;
-        let _pass = self.enter(|| false).await;
+        let _pass = self.enter(Some(request), || false).await;
         drop(outside);
         result
     }
 
-    /// Tries to shut the door with no request waiting at it. That fails while the running requests need further ones. `wake`
-    /// starts a waker for the readers. A caller that stops waiting must open the door.
-    pub(crate) async fn shut_unread<T>(&self, wake: impl Fn() -> io::Result<JoinHandle<T>>) -> bool {
-        for polls in [20, 40, 80, 160, 320] {
+    /// Tries to shut the door so that [`Door::unanswered`] has a result. An attempt fails if the running requests need further
+    /// ones. `wake` starts a waker for the readers, whose failure ends all attempts. A caller that stops waiting must open the door.
+    pub(crate) async fn shut_unread(&self, attempts: usize, wake: impl Fn() -> io::Result<JoinHandle<io::Result<()>>>) -> bool {
+        for polls in [20, 40, 80, 160, 320, 640, 1280].into_iter().cycle().take(attempts) {
+            // A request for attributes needs probes if another node has changed its file. Beside a busy writer, one of them would
+            // always be running.
+            self.state.fetch_or(SIFTING, SeqCst);
+            for _ in (0..polls).take_while(|_| self.state.load(SeqCst) != SIFTING) {
+                tokio::time::sleep(POLL).await;
+            }
+            // The waker asks for attributes too.
+            self.state.fetch_and(!SIFTING, SeqCst);
             self.readers.ask_to_rest();
             let Ok(waker) = wake() else { break };
             for _ in 0..polls {
@@ -96,6 +153,9 @@ impl Door {
             tokio::time::sleep(5 * POLL).await;
             while !waker.is_finished() {
                 tokio::time::sleep(POLL).await;
+            }
+            if !matches!(waker.join(), Ok(Ok(()))) {
+                break;
             }
         }
         self.open();
@@ -119,9 +179,19 @@ impl Door {
     }
 
     pub(crate) fn open(&self) {
-        self.state.fetch_and(!(CLOSING | SHUT), SeqCst);
+        self.state.fetch_and(!(SIFTING | CLOSING | SHUT), SeqCst);
         self.opened.notify_waiters();
         self.readers.resume();
+    }
+
+    /// From now until [`Door::end_replay`], requests wait and the door cannot shut.
+    pub(crate) fn begin_replay(&self) {
+        self.state.fetch_or(REPLAYING, SeqCst);
+    }
+
+    pub(crate) fn end_replay(&self) {
+        self.state.fetch_and(!REPLAYING, SeqCst);
+        self.opened.notify_waiters();
     }
 }
 
@@ -141,7 +211,7 @@ mod tests {
             let door = door.clone();
             move || {
                 queue.iter().all(|()| {
-                    let has_passed = door.try_enter(|| false).is_some();
+                    let has_passed = door.try_enter(CLOSING, || false).is_some();
                     door.readers.rest_if_asked();
                     has_passed
                 })
@@ -152,12 +222,12 @@ mod tests {
             while !door.readers.all_rest() {
                 std::thread::yield_now();
             }
-            Ok(std::thread::spawn(|| ()))
+            Ok(std::thread::spawn(|| Ok(())))
         };
-        let pass = door.enter(|| false).await;
-        assert!(!door.shut_unread(wake).await, "a request is running");
+        let pass = door.enter(None, || false).await;
+        assert!(!door.shut_unread(5, wake).await, "a request is running");
         drop(pass);
-        assert!(door.shut_unread(wake).await);
+        assert!(door.shut_unread(5, wake).await);
         kernel.send(()).unwrap();
         std::thread::sleep(Duration::from_millis(20));
         door.open();
@@ -167,13 +237,39 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_door_shuts_only_between_requests() {
-        let door = Door::default();
-        let _pass = door.enter(|| false).await;
+        let (door, request) = (Door::default(), Unanswered::nothing());
+        let _pass = door.enter(None, || false).await;
         assert!(!ends(door.shut()).await);
-        let mut waiting = Box::pin(door.wait_outside(door.shut()));
-        assert!(!ends(&mut waiting).await && !ends(door.enter(|| true)).await);
+        let mut waiting = Box::pin(door.wait_outside(&request, door.shut()));
+        assert!(!ends(&mut waiting).await && !ends(door.enter(None, || true)).await);
         door.open();
         assert!(ends(waiting).await);
         assert_eq!(door.state.load(SeqCst), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_door_lists_all_requests_or_none() {
+        let (door, request) = (Door::default(), Unanswered::nothing());
+        door.shut().await;
+        let (mut copied, mut other) = (Box::pin(door.enter(Some(&request), || false)), Box::pin(door.enter(None, || false)));
+        assert!(!ends(&mut copied).await);
+        assert_eq!(door.unanswered(), Some(vec![request]));
+        assert!(!ends(&mut other).await && door.unanswered().is_none());
+        door.open();
+        assert!(ends(copied).await && ends(other).await);
+        assert_eq!(door.unanswered(), Some(Vec::new()));
+        door.readers.set_count(1);
+        assert_eq!(door.unanswered(), None, "a reader may take another request");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_replay_outlasts_a_failed_restart() {
+        let door = Door::default();
+        door.begin_replay();
+        assert!(!ends(door.shut()).await && !door.shut_unread(1, || Ok(std::thread::spawn(|| Ok(())))).await);
+        let mut waiting = Box::pin(door.enter(None, || false));
+        assert!(!ends(&mut waiting).await);
+        door.end_replay();
+        assert!(ends(waiting).await);
     }
 }

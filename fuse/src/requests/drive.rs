@@ -94,14 +94,18 @@ macro_rules! operation {
             $body
         })
     };
-    ($self:ident, $request:ident, $meter:ident, $on_kill:expr, |$cx:ident, $start:ident, $thread:ident| $body:block) => {{
+    ($self:ident, $request:ident, $meter:ident, $on_kill:expr, |$cx:ident, $start:ident, $thread:ident| $body:block) => {
+        operation!($self, $request, $meter, $on_kill, None, |$cx, $start, $thread| $body)
+    };
+    // `$copy` lets the next daemon take the request over.
+    ($self:ident, $request:ident, $meter:ident, $on_kill:expr, $copy:expr, |$cx:ident, $start:ident, $thread:ident| $body:block) => {{
         let _on_thread = $self.0.fs.disk().calls().map(|(calls, _)| calls.on_thread());
         let ($cx, $thread) = ($self.0.for_request(), $request.pid());
         let $start = $cx.cache.begin();
         let running = meters::$meter.begin();
         let operation = async move {
             let _running = running;
-            let _pass = $cx.door.enter(|| $cx.invalidator.recognise($thread)).await;
+            let _pass = $cx.door.enter($copy, || $cx.invalidator.recognise($thread)).await;
             let _ = &$start;
             $body
         };

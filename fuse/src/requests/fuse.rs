@@ -25,6 +25,7 @@ use crate::fence::Source;
 use crate::kernel::background::BACKGROUND_MAX;
 use crate::kernel::cached::{Reach, ReplyKind};
 use crate::kernel::resume::Greeting;
+use crate::kernel::unanswered::Unanswered;
 use crate::mount::TRANSFER_MAX;
 use crate::outlive::ledger::Fact;
 use fs::ops::data::{Allocate, At, Payload};
@@ -94,14 +95,12 @@ impl Fuse {
     }
 
     fn lock(&self, request: &Request, file: (INodeNo, FileHandle), owner: LockOwner, call: LockCall, reply: ReplyEmpty) {
-        if call.typ != nix::libc::F_UNLCK && self.0.fence.is_spoiled(file.0.0, file.1) {
-            return reply.error(Errno::EIO);
-        }
-        let (caller, id) = (self.rights(request), request.request_id());
+        let caller = self.rights(request);
+        let copy = Unanswered::lock(request, file, (owner, call.pid), (call.space, call.range, call.typ));
         // Runs to completion even if the caller is being killed. Only the master knows then which locks are held, and an open
         // file's locks may belong to other processes as well. Any signal ends the wait itself.
-        operation!(self, request, LOCK, OnKill::Continue, |cx, start, thread| {
-            match cx.set_lock(&caller, id, file, owner, call).await {
+        operation!(self, request, LOCK, OnKill::Continue, call.waits.then_some(&copy), |cx, start, thread| {
+            match cx.set_lock(&caller, &copy, file, owner, call).await {
                 Ok(()) => reply.ok(),
                 Err(error) => reply.error(error),
             }
@@ -212,7 +211,8 @@ impl fuser::Filesystem for Fuse {
         if self.0.invalidator.is_retiring(request.pid(), ino.0) {
             return reply.attr(&std::time::Duration::ZERO, &self.0.identity.impossible(ino));
         }
-        operation!(self, request, STAT, |cx, start, thread| {
+        let copy = Unanswered::getattr(request, ino, handle);
+        operation!(self, request, STAT, OnKill::Stop, Some(&copy), |cx, start, thread| {
             match cx.current_attributes(start, thread, ino, handle).await {
                 Ok((ttl, attributes)) => reply.attr(&ttl, &attributes),
                 Err(error) => reply.error(error),
@@ -229,7 +229,8 @@ impl fuser::Filesystem for Fuse {
         _mask: StatxMask,
         reply: ReplyStatx,
     ) {
-        operation!(self, request, STAT, |cx, start, thread| {
+        let copy = Unanswered::statx(request, ino, handle);
+        operation!(self, request, STAT, OnKill::Stop, Some(&copy), |cx, start, thread| {
             match cx.current_attributes(start, thread, ino, handle).await {
                 Ok((ttl, attributes)) => reply.statx(&ttl, &StatxAttr { btime: Some(attributes.crtime), ..attributes.into() }),
                 Err(error) => reply.error(error),

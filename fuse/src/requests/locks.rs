@@ -10,9 +10,10 @@
 use super::context::Context;
 use crate::caller::{Rights, Thread};
 use crate::fence::{self, Lost, LostLock};
+use crate::kernel::unanswered::Unanswered;
 use crate::outlive::ledger::Fact;
 use fs::Ino;
-use fuser::{Errno, FileHandle, INodeNo, LockOwner, ReplyLock, RequestId};
+use fuser::{Errno, FileHandle, INodeNo, LockOwner, ReplyLock};
 use nix::libc::{F_RDLCK, F_UNLCK, F_WRLCK};
 use sld::calls::{Cause, waiting_for};
 use sld::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
@@ -77,12 +78,15 @@ impl Context {
     pub(crate) async fn set_lock(
         &self,
         caller: &Rights,
-        request: RequestId,
+        request: &Unanswered,
         (node, handle): (INodeNo, FileHandle),
         owner: LockOwner,
         call: LockCall,
     ) -> Result<(), Errno> {
         let LockCall { space, range, typ, pid, waits } = call;
+        if typ != F_UNLCK && self.fence.is_spoiled(node.0, handle) {
+            return Err(Errno::EIO);
+        }
         let (locks, target, kind, thread) =
             (self.locks.as_ref().ok_or(Errno::ENOSYS)?, self.target(node, space), kind(typ), caller.thread);
         let held = || {
@@ -112,14 +116,14 @@ impl Context {
             if !self.is_recent() {
                 return thread.interrupted().await;
             }
-            self.waits.interrupted(request).await;
+            self.waits.interrupted(request.id()).await;
             // On a local file system, no signal makes a call fail that gets its lock at once.
             tokio::time::sleep(PATIENCE).await;
         };
         let asking = locks.lock(target, owner.0, range, kind, pid, wait, Box::pin(interrupted));
         let answer = match wait {
             Wait::No => asking.await,
-            _ => self.door.wait_outside(waiting_for(Cause::Lock, std::pin::pin!(asking))).await,
+            _ => self.door.wait_outside(request, waiting_for(Cause::Lock, std::pin::pin!(asking))).await,
         };
         match answer {
             Ok(LockAnswer::Done) => {}

@@ -1,7 +1,8 @@
 //! Stops the threads that read a mount's requests, before another process takes the mount over.
 //!
-//! A request that stays in the kernel's queue needs no `FUSE_NOTIFY_RESEND`, which can race with signals in the kernel. `fuser`
-//! cannot stop its threads. So each of them rests after its next request, and a *waker* makes requests for the idle ones.
+//! A request that stays in the kernel's queue needs no `FUSE_NOTIFY_RESEND`, which Linux lacks before 6.9, and which can race with
+//! signals in the kernel. `fuser` cannot stop its threads. So each of them rests after its next request, and a *waker* makes requests
+//! for the idle ones.
 //!
 //! Invariant: no request of a waker waits at a shut door. The process could neither end nor replace its program then.
 
@@ -54,6 +55,7 @@ impl Readers {
     }
 
     /// Starts a waker for the mount on a directory. It ends when all readers rest or resume, and its last request has a reply.
+    /// It fails if the directory does not lead to the mount.
     pub(crate) fn wake(
         self: &Arc<Self>,
         fuse: RawFd,
@@ -66,10 +68,10 @@ impl Readers {
             let root = open(directory, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
             let ask = |how: AtFlags| statx(&root, "", AtFlags::EMPTY_PATH | how, StatxFlags::MTIME);
             let found = ask(AtFlags::STATX_DONT_SYNC)?;
-            while Device(found.stx_dev_major, found.stx_dev_minor) == device
-                && readers.must_rest.load(SeqCst)
-                && !readers.all_rest()
-            {
+            if Device(found.stx_dev_major, found.stx_dev_minor) != device {
+                return Err(io::ErrorKind::NotFound.into());
+            }
+            while readers.must_rest.load(SeqCst) && !readers.all_rest() {
                 ask(AtFlags::STATX_FORCE_SYNC)?;
             }
             Ok(())

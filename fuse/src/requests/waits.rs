@@ -32,6 +32,10 @@ impl Waits {
         self.0.lock().get(&request).map(|signal| signal.send_replace(true)).is_some()
     }
 
+    pub(crate) fn is_interrupted(&self, request: RequestId) -> bool {
+        self.0.lock().get(&request).is_some_and(|signal| *signal.borrow())
+    }
+
     /// Returns when a signal has reached the caller of a request.
     pub(crate) async fn interrupted(&self, request: RequestId) {
         loop {

@@ -55,7 +55,7 @@ impl MountHandle {
     /// Makes all requests wait, so that another process can take the mount over.
     ///
     /// # Errors
-    /// If the kernel is too old, or the mount is gone.
+    /// If the mount is gone, or hidden on a kernel before Linux 6.9.
     pub fn pause(&self) -> BoxFuture<'_, io::Result<Paused>> {
         Box::pin(async move {
             Paused::new(self.mount.upgrade().ok_or_else(|| io::Error::other("the mount is gone"))?, self.directory.as_deref())

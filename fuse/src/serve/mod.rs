@@ -113,13 +113,13 @@ impl Server {
         };
         let ((stop, stopped), directory, threads) = (watch::channel(false), options.directory.clone(), options.threads);
         let cx = mounts.add(&self.fs, &fuse, options, stopped)?;
-        let greeting = predecessor.map(|predecessor| {
+        let begun = predecessor.map(|predecessor| {
             // The requests that have waited may need probes at once.
             directory.as_deref().and_then(mount::device).into_iter().for_each(|found| cx.invalidator.found(found));
             cx.revive(predecessor)
         });
         upkeep::start(&cx, &self.fs, &self.mounts);
-        session::start(cx, fuse, greeting, threads, directory, stop)
+        session::start(cx, fuse, begun, threads, directory, stop)
     }
 }
 

@@ -1,7 +1,8 @@
 //! Runs the FUSE session of a mount, in a thread of its own.
 
 use super::MountHandle;
-use crate::kernel::resume::Greeting;
+use crate::kernel::resume::{Greeting, Replay};
+use crate::kernel::unanswered::Unanswered;
 use crate::mount::{self, Unmount, device_number};
 use crate::requests::context::Context;
 use crate::requests::fuse::Fuse;
@@ -30,11 +31,12 @@ pub struct Delay {
     _end: std::sync::mpsc::Sender<()>,
 }
 
-/// Starts the session, or continues the one that has got this `greeting`. Sets `stop` when the session has ended.
+/// Starts the session, or continues the one that has `begun` with this greeting, and still owes these replies. Sets `stop` when
+/// the session has ended.
 pub(super) fn start(
     cx: Arc<Context>,
     fuse: OwnedFd,
-    greeting: Option<Greeting>,
+    begun: Option<(Greeting, Vec<Unanswered>)>,
     threads: usize,
     directory: Option<PathBuf>,
     stop: watch::Sender<bool>,
@@ -43,9 +45,12 @@ pub(super) fn start(
     cx.door.readers.set_count(config.n_threads.unwrap_or(1));
     let ((state, states), (delay, delayed)) = (watch::channel(State::Starting), std::sync::mpsc::channel());
     let thread = std::thread::Builder::new().name("pulsar-fuse".to_owned()).spawn(move || {
+        let (greeting, unanswered) = begun.unzip();
         let (router, device) = (Router(Fuse(cx.clone(), greeting)), Arc::new(OnceLock::new()));
         let session = match greeting {
-            Some(greeting) => greeting.resume(router, fuse, config),
+            Some(greeting) => greeting
+                .resume(router, fuse, config)
+                .and_then(|(session, replay)| start_replay(&cx, replay, unanswered.unwrap_or_default()).map(|()| session)),
             None => Session::from_fd(router, fuse, SessionACL::All, config),
         };
         let result = session.and_then(|session| {
@@ -79,6 +84,24 @@ pub(super) fn start(
         result
     })?;
     Ok((MountHandle { mount, directory, states, thread: Some(thread) }, Delay { _end: delay }))
+}
+
+/// Connects a resumed session to the kernel: at once, or when it has read the requests of the previous daemon.
+fn start_replay(cx: &Arc<Context>, replay: Replay, requests: Vec<Unanswered>) -> io::Result<()> {
+    if requests.is_empty() {
+        return replay.run(&[], || false);
+    }
+    tracing::info!("a mount takes over {} waiting request(s)", requests.len());
+    let (door, stop) = (cx.door.clone(), cx.stop.clone());
+    door.begin_replay();
+    let replaying = move || {
+        // The session then finds its socket closed, and fails.
+        if let Err(error) = replay.run(&requests, || *stop.borrow()) {
+            tracing::warn!(%error, "cannot take over the waiting requests of a mount");
+        }
+        door.end_replay();
+    };
+    std::thread::Builder::new().name("pulsar-replay".to_owned()).spawn(replaying).map(drop)
 }
 
 fn config(threads: usize) -> Config {

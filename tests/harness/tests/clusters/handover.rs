@@ -8,6 +8,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 pub(crate) fn open(path: &Path) -> File {
@@ -25,18 +26,18 @@ pub(crate) fn contents(file: &File) -> std::io::Result<Vec<u8>> {
     file.read_exact_at(&mut bytes, 0).map(|()| bytes)
 }
 
-/// A cluster, unless the kernel is too old for these tests.
+/// A cluster, unless the kernel is too old to keep a mount through a crash.
 pub(crate) fn cluster() -> Option<RealCluster> {
     let cluster = RealCluster::up(&Options::default());
-    let first = cluster.pulsar(3, &["restart"]).expect("a restart");
-    assert!(first.code == 0 || first.errors.contains("needs Linux 6.9"), "{}\n{}", first.errors, cluster.logs());
-    (first.code == 0).then_some(cluster)
+    pulsar(&cluster, 3, &["restart"]);
+    let is_new = sh(cluster.dir(), "printf '6.9\\n%s\\n' $(uname -r) | sort -V").starts_with("6.9\n");
+    is_new.then_some(cluster)
 }
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn programs_outlive_restarts() {
-    let Some(cluster) = cluster() else { return };
+    let cluster = RealCluster::up(&Options::default());
     let restarts = std::env::var("PULSAR_RESTARTS").map_or(5, |count| count.parse().expect("a number"));
     let (mount, other) = (cluster.mount(1), cluster.mount(2));
     sh(&mount, "mkdir shell many; sqlite3 db 'pragma journal_mode=wal; create table t(n)'");
@@ -123,7 +124,7 @@ fn locks_and_caches_stay_right() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn restarts_keep_locks_after_other_notices() {
-    let Some(cluster) = cluster() else { return };
+    let cluster = RealCluster::up(&Options::default());
     sh(&cluster.mount(1), "touch file; chown 7 file; sync -f .");
     for node in 1..=3 {
         let mut ours = locked(&cluster.mount(node).join("ours"));
@@ -160,4 +161,35 @@ fn released_locks_never_come_back() {
     cluster.start(&[1]);
     ours[0].metadata().expect("the mount continues");
     theirs.iter().for_each(|file| set(file, LockMode::Write, 0, 0, false).expect("nobody holds a lock"));
+}
+
+/// Each `stat` needs a probe, which is a further request. Before Linux 6.9, a restart has no other way than to wait for a gap.
+#[test]
+#[ignore = "long: needs root; alone, because it keeps all processors busy"]
+fn busy_readers_need_no_resend() {
+    let cluster = RealCluster::up(&Options::default());
+    let over = AtomicBool::new(false);
+    let restarts = std::thread::scope(|scope| {
+        for name in (0..12).map(|n| n.to_string()) {
+            let (mut theirs, ours, over) = (open(&cluster.mount(2).join(&name)), open(&cluster.mount(1).join(&name)), &over);
+            scope.spawn(move || {
+                while !over.load(SeqCst) {
+                    theirs.write_all(b"x").expect("a write");
+                    std::thread::sleep(Duration::from_millis(2));
+                }
+            });
+            scope.spawn(move || {
+                let mut seen = 0;
+                while !over.load(SeqCst) {
+                    let size = ours.metadata().expect("its attributes").len();
+                    assert!(size >= std::mem::replace(&mut seen, size));
+                }
+            });
+        }
+        let restarts = [(); 3].map(|()| cluster.pulsar(1, &["restart"]));
+        over.store(true, SeqCst);
+        restarts
+    });
+    assert!(restarts.iter().flatten().filter(|restart| restart.code == 0).count() == 3, "{}", cluster.logs());
+    assert_eq!(sh(cluster.dir(), "grep -c \"stay in the kernel's queue\" state/n1/data/pulsard.log || true"), "3\n");
 }

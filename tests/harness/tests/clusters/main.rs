@@ -22,6 +22,7 @@ mod hiccups;
 mod holders;
 mod identity;
 mod install;
+mod kernels;
 mod kills;
 mod leaving;
 mod long_systemd;
