@@ -47,6 +47,13 @@ fn no_slip_runs_a_service_twice() {
 }
 
 #[test]
+#[ignore = "long: needs systemd, libvirt and QEMU"]
+fn guests_migrate_and_restart_after_losses() {
+    let needs = [SYSTEMD, POSTGRES, "/usr/sbin/libvirtd", "/usr/bin/qemu-system-x86_64", "/usr/bin/qemu-img", "/usr/bin/jq"];
+    script("long_guests.sh", &[], &needs, LIMIT * 2);
+}
+
+#[test]
 #[ignore = "long: needs systemd, PostgreSQL and nginx"]
 fn drill_of_cuts_shows_no_error() {
     drill("cuts");
