@@ -2,7 +2,7 @@
 
 use super::{decode_machine, encode_machine};
 use crate::machine::Machine;
-use cluster::config::{Applied, Drains, Level, Move, PoolCommand, Revisions};
+use cluster::config::{Access, Applied, Drains, Level, Move, PoolCommand, Revisions, Standing, Tenancy, Term};
 use cluster::{Command, Config, DiskId, Epoch, FsId, MirrorId, NodeId};
 
 const FS: FsId = FsId(1);
@@ -40,7 +40,7 @@ fn states_open_with_and_without_drains() {
 #[test]
 fn each_level_keeps_its_encoding() {
     let pool = [1, 1, 1, 7, 1, 1, 2, 5];
-    let golden: [&[u8]; 11] = [
+    let golden: [&[u8]; 12] = [
         &[],
         &pool,
         &[1, 2, 1, 3],
@@ -57,6 +57,10 @@ fn each_level_keeps_its_encoding() {
         &[
             10, 7, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8, 5, 3, 1, 1, 6, 6, 1,
             0, 8, 1, 0,
+        ],
+        &[
+            11, 8, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8, 5, 3, 1, 1, 6, 6,
+            12, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 8, 7, 1, 1, 0, 0, 0, 0, 0, 9, 13, 1, 1, 1, 5, 1, 2, 7, 1, b'u', 1, 0, 9, 0,
         ],
     ];
     let mut config = Config::default();
@@ -76,6 +80,11 @@ fn each_level_keeps_its_encoding() {
             5 => {
                 config.revisions = Revisions { count: 9, cleared: [(DiskId(3), 8)].into() };
                 config.pool.reserves = [(FS, 6)].into();
+            }
+            11 => {
+                let (access, standing, term) = (Access::Exclusive, Standing::Held, Term { boot: 9, process: None });
+                let tenancy = Tenancy { node: NodeId(2), dir: 7, user: "u".into(), access, standing, term };
+                config.snapshots.entry(FS).or_default().tenancies.grant(5, tenancy);
             }
             _ => {}
         }
