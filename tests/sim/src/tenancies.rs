@@ -9,6 +9,7 @@ use super::jobs::Holder;
 use super::snapshots::within;
 use super::world::{FS_NAME, World};
 use fs::ops::data::{At, Payload};
+use fs::quota::{Account, Who};
 use fs::{Author, Caller, FileSystem, FsError, Ino, NewNode};
 use node::report::answer::Answer;
 use node::report::quotas::{NewLimit, QuotaOrder, Subject};
@@ -149,7 +150,22 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
             return Err(format!("failure {step} ({fault:?} of n{}): {what}\n{}", tenant + 1, world.dump()));
         }
     }
+    within("the removal of a dead account", remove_one(world)).await??;
     world.until("all copies are in sync", World::in_sync).await
+}
+
+/// The account of a removed volume must leave the ledger.
+async fn remove_one(world: &World) -> Result<(), String> {
+    let (fs, caller) = (mounted(world, 0)?, Caller::default());
+    let gone = Volume::new(world, 0, "gone".into()).await?;
+    Volume::new(world, 0, "last".into()).await?;
+    must("an unlink", fs.unlink(&caller, gone.dir, b"f")).await?;
+    must("an rmdir", fs.rmdir(&caller, fs.root(), b"gone")).await?;
+    let is_own = |(_, account): &(Who, Account)| account.project.is_some_and(|project| project.dir == gone.dir);
+    while must("a reading of the accounts", fs.accounts()).await?.iter().any(is_own) {
+        sleep(Duration::from_secs(1)).await;
+    }
+    Ok(())
 }
 
 impl Round<'_> {

@@ -55,7 +55,10 @@ fn only_a_taken_volume_gets_a_fence() {
     );
 
     sh(&far, "touch taken/log spared/log; sync -f .");
-    sh(cluster.dir(), &format!("printf late >>n2/taken/log; printf kept >>n2/spared/log; kill -STOP {}", daemon(&cluster, 2)));
+    let line =
+        format!("exec 3>>taken/log; printf kept >>spared/log; printf late >&3; kill -STOP {}; read end", daemon(&cluster, 2));
+    let mut writer =
+        Command::new("setsid").args(["sh", "-c", &line]).current_dir(&far).stdin(Stdio::piped()).spawn().expect("it runs");
     let mut owner = Command::new("cat").stdin(Stdio::piped()).spawn().expect("it runs");
     soon("the eviction", || is_granted(take(1, taken, Some(owner.id()))));
     let size = sh(&near, "stat -c %s taken/log");
@@ -64,7 +67,11 @@ fn only_a_taken_volume_gets_a_fence() {
     assert!(pulsar(&cluster, 1, &["quota", "list", "dev", "--json"]).replace(' ', "").contains("\"is_counting\":true"));
     cluster.verb("resume", &[2]);
     assert!(is_fenced());
-    assert!(reports.take(20).any(|report| report["broken"]["tenancies"][0][1]["standing"] == "lost"));
+    // A busy machine may have written the change in time.
+    let is_barred = |report: &Value| size != "0\n" || report["programs"][0]["pid"] == writer.id();
+    let mut reports = reports.take(20).map(|mut report| report["broken"].take());
+    assert!(reports.any(|report| report["tenancies"][0][1]["standing"] == "lost" && is_barred(&report)));
+    writer.wait().expect("it ends with its input");
     sh(&far, "setsid -w sh -c 'sync spared/log; touch spared/new'");
     assert_eq!([sh(&near, "stat -c %s taken/log"), sh(&near, "cat spared/log")], [size, "kept".into()]);
 
