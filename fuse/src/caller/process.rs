@@ -62,6 +62,12 @@ impl Thread {
         procfs::control_group(self.0).filter(|group| group != "/" && OWN.as_ref() != Some(group))
     }
 
+    /// The control group that holds the thread's program.
+    pub(crate) fn program_group(self) -> Option<String> {
+        let all = procfs::read(self.0, "cgroup").unwrap_or_default();
+        container_in(&String::from_utf8_lossy(&all)).map(String::from).or_else(|| self.control_group())
+    }
+
     /// A thread that cannot be seen counts as alive.
     pub(crate) fn fate(self) -> Fate {
         if self.0 == 0 {
@@ -99,6 +105,14 @@ impl Thread {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SessionId(pub(crate) u32);
 
+/// The group of version 1 of a container that has none of its own in the unified hierarchy. It shares that with its runtime there,
+/// so a bar would reach all containers, and outlast their restarts.
+fn container_in(groups: &str) -> Option<&str> {
+    let path = groups.lines().find_map(|line| line.split_once(':')?.1.strip_prefix("pids:"))?;
+    let id = path.rsplit(|letter: char| !letter.is_ascii_hexdigit()).find(|word| word.len() == 64)?;
+    groups.lines().any(|line| line.starts_with("0::") && line != "0::/" && !line.contains(id)).then_some(path)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -119,5 +133,13 @@ mod tests {
         child.wait().unwrap();
         assert_eq!((process.fate(), process.session(), process.started()), (Fate::Gone, None, None));
         assert_eq!((Thread(0).fate(), Thread(0).session()), (Fate::Alive, None));
+    }
+
+    #[test]
+    fn a_container_is_not_its_runtime() {
+        let own = format!("/k8s.io/{}", "a1".repeat(32));
+        let with = |old: &str, unified: &str| container_in(&format!("8:pids:{old}\n0::{unified}\n")).map(String::from);
+        assert_eq!(with(&own, "/system.slice/containerd.service"), Some(own.clone()));
+        assert_eq!([with(&own, &own), with(&own, "/"), with("/system.slice/a.service", "/b")], [None, None, None]);
     }
 }

@@ -45,7 +45,7 @@ impl Program {
     /// The program of the same kind as this one that a process belongs to.
     fn counterpart(self, process: Thread) -> Option<Program> {
         match self.is_group() {
-            true => process.control_group().as_deref().and_then(Program::of_group),
+            true => process.program_group().as_deref().and_then(Program::of_group),
             false => process.session().map(Program::from),
         }
     }
@@ -125,7 +125,7 @@ async fn inspect(thread: Thread, session: SessionId, is_service: &IsService) -> 
     let (status, control_group) = (Status::of(thread.0), thread.control_group());
     let number = |name| status.as_ref().and_then(|status| status.number(name, 0));
     let (process, parent) = (number("Tgid").unwrap_or(thread.0), Thread(number("PPid").unwrap_or(0)));
-    let mut program = control_group.as_deref().and_then(Program::of_group);
+    let mut program = thread.program_group().as_deref().and_then(Program::of_group);
     if program.is_none() && process == session.0 && procfs::name(process) == procfs::name(parent.0) {
         let is_fork = tokio::task::spawn_blocking(move || Stat::of(process).is_some_and(|stat| stat.has_only_forked));
         if !matches!(tokio::time::timeout(LOOK_MAX, is_fork).await, Ok(Ok(false))) {
