@@ -20,6 +20,7 @@ use containers::{Container, SUBPATHS};
 use linux::mounts::Mounted;
 use rustix::fs::statfs;
 use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// How long a record of Docker lasts without a container. The start of a container can copy files into the volume first.
@@ -207,6 +208,8 @@ impl<'a> Round<'a> {
         let (new, table) = (record.moved_to(&opened), binds::table()?);
         let top = linux::mounts::visible(Vec::from_iter(mounts::on(&table, &record.bind.target).cloned()), &record.bind.target);
         if top.is_some_and(|top| top.device != new.device()) {
+            // While the target is dead, the kubelet makes no new ones.
+            remove_subpaths(&record.bind.target);
             new.attach(&opened)?;
         }
         // The kubelet binds these again when it starts the container, but fails at a dead one.
@@ -240,5 +243,29 @@ impl<'a> Round<'a> {
             }
         }
         Ok(())
+    }
+}
+
+/// Removes the points on which the kubelet has bound parts of a pod's volume. That also ends the binds that this process cannot see,
+/// because the kubelet has a mount namespace of its own. It never enters such a point.
+fn remove_subpaths(target: &Path) {
+    let entries = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let (Some(volume), Some(pod)) = (target.parent().and_then(Path::file_name), target.ancestors().nth(4)) else { return };
+    for point in entries(pod.join(SUBPATHS).join(volume)).flat_map(entries) {
+        let _ = std::fs::remove_dir(&point).or_else(|_| std::fs::remove_file(&point));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_empty_points_of_subpaths_go() {
+        let pod = tempfile::tempdir().unwrap();
+        let points = ["db/main/0", "db/main/1/full", "other/main/0"].map(|point| pod.path().join(SUBPATHS).join(point));
+        points.iter().for_each(|point| std::fs::create_dir_all(point).unwrap());
+        remove_subpaths(&pod.path().join("volumes/kubernetes.io~csi/db/mount"));
+        assert_eq!(points.map(|point| point.exists()), [false, true, true]);
     }
 }
