@@ -14,7 +14,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 12] = [
     ("Change the cluster", &["node", "disk", "fs", "balance"]),
     ("Keep older states", &["snapshot"]),
     ("Limit space", &["quota", "du"]),
-    ("Serve containers", &["docker", "volume"]),
+    ("Serve containers", &["kubernetes", "docker", "volume"]),
     ("Copy to another site", &["replicate", "send", "receive"]),
     ("Run services", &["allow", "ha", "kv", "troupe", "apply"]),
     ("Check and repair", &["scrub", "fsck", "gc"]),
@@ -95,6 +95,9 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("quota list", "the same for all file systems"),
     ("quota remove /mnt/projects/x", "end that quota"),
     ("du /mnt/projects/x", "its space and its files, without a walk"),
+    ("kubernetes enable --default-class", "give each claim a volume of Pulsar"),
+    ("kubernetes export", "print the volumes for a rebuilt Kubernetes"),
+    ("kubernetes disable", "remove the driver, and keep the data"),
     ("docker enable", "let 'docker volume create -d pulsar' work on all nodes"),
     ("volume create db --size 10G --exclusive", "a volume for one node at a time"),
     ("volume clone db@monday trial", "copy the state of a snapshot"),
@@ -152,7 +155,7 @@ pub(super) fn command() -> Command {
         let _ = writeln!(template, "\n{heading}{group}:{heading:#}");
         for below in names.iter().filter_map(|name| command.find_subcommand(name)) {
             let about = below.get_about().unwrap_or_default();
-            let _ = writeln!(template, "  {literal}{:<9}{literal:#}  {about}", below.get_name());
+            let _ = writeln!(template, "  {literal}{:<10}{literal:#}  {about}", below.get_name());
         }
     }
     let _ = write!(template, "\n{heading}Options:{heading:#}\n{{options}}{{after-help}}");

@@ -12,6 +12,7 @@ mod ha;
 mod help;
 mod inner_paths;
 mod install;
+mod kubernetes;
 mod kv;
 mod leave;
 mod locks;
@@ -207,6 +208,9 @@ enum Command {
     /// Create, clone, list, resize, restore or remove volumes for containers
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
+    /// Give Kubernetes a storage class with volumes that all nodes reach
+    #[command(subcommand)]
+    Kubernetes(kubernetes::KubernetesCommand),
     /// Give Docker on all nodes volumes that they share
     #[command(subcommand)]
     Docker(volume::DockerCommand),
@@ -553,6 +557,7 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Quota(command) => quota::run(place, command),
         Command::Du(args) => quota::du(place, &args),
         Command::Volume(command) => volume::run(place, command),
+        Command::Kubernetes(command) => kubernetes::run(place, command),
         Command::Docker(command) => volume::docker(place, &command),
         Command::Allow(args) => allow::run(place, &args),
         Command::Ha(command) => ha::run(place, command),

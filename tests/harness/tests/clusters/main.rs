@@ -24,6 +24,7 @@ mod identity;
 mod install;
 mod kernels;
 mod kills;
+mod kubelet;
 mod leaving;
 mod long_systemd;
 mod losses;
