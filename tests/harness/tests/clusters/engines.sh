@@ -79,6 +79,8 @@ prepare() {
     [ -x "$ENGINES/bin/kubelet" ] || PATH=$CALLERS_PATH "$SOURCE/tests/fetch.sh" engines "$(dirname "$ENGINES")"
     groups_of . | while read -r dir; do
         mkdir -p "$dir"
+        # On a busy computer, all machines together would get the time of one process.
+        [ ! -e "$dir/cpu.shares" ] || echo 4096 >"$dir/cpu.shares"
         [ -e "$dir/cgroup.clone_children" ] && [ -e "$dir/cpuset.cpus" ] || continue
         cat "$dir/../cpuset.cpus" >"$dir/cpuset.cpus"
         cat "$dir/../cpuset.mems" >"$dir/cpuset.mems"

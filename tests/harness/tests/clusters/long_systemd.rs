@@ -70,3 +70,33 @@ fn drill_of_freezes_shows_no_error() {
 fn drill_of_crashes_needs_no_command() {
     drill("crashes");
 }
+
+/// Each test starts a Kubernetes of its own.
+fn kubernetes(parts: &str, limit: Duration) {
+    let needs = [SYSTEMD, POSTGRES, "/usr/bin/jq", "/usr/bin/openssl", "/usr/bin/sqlite3", "/usr/bin/strace"];
+    script("long_kubernetes.sh", &Vec::from_iter(parts.split(' ')), &needs, limit);
+}
+
+#[test]
+#[ignore = "long: needs systemd and Kubernetes"]
+fn pods_get_all_kinds_of_volumes() {
+    kubernetes("basics snapshots rebuild refusals", LIMIT * 4);
+}
+
+#[test]
+#[ignore = "long: needs systemd and Kubernetes; alone, because a busy machine would prolong its cut"]
+fn pods_outlive_failures_and_upgrades() {
+    kubernetes("upgrade healing", LIMIT * 4);
+}
+
+#[test]
+#[ignore = "long: needs systemd and Kubernetes"]
+fn sqlite_in_a_pod_survives_cuts() {
+    kubernetes("sqlite", LIMIT * 6);
+}
+
+#[test]
+#[ignore = "long: needs systemd and Kubernetes"]
+fn the_controller_leaves_no_volume_behind() {
+    kubernetes("interruptions many", LIMIT * 8);
+}
