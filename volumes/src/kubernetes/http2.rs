@@ -254,7 +254,7 @@ impl Connection {
         });
         decoded.map_err(|_| Violation::Compression)?;
         let id = block.stream;
-        if id % 2 == 0 {
+        if id.is_multiple_of(2) {
             return Err(Violation::Protocol);
         }
         if id > self.last_stream {
