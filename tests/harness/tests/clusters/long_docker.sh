@@ -28,7 +28,7 @@ sharing() {
     says shared docker 2 volume ls
     writer 1 one shared
     once 2 shared 'test -s /data/one'
-    says quota once 2 shared 'head -c 40m /dev/zero >/data/big || rm /data/big'
+    says quota once 2 shared 'dd if=/dev/zero of=/data/big bs=1M count=40 || rm /data/big'
     says 'in use on another node: n1' docker 2 volume rm shared
     docker 2 volume prune -f >/dev/null
     # `docker cp` unmounts in the name of the container.
@@ -114,8 +114,8 @@ later_node() {
     install_pulsar 4 >/dev/null
     on 4 pulsar join "$(on 1 pulsar token)" --name n4 --listen 10.88.0.4 --start >/dev/null
     await 30 says 'docker runs on n1, n2, n3, n4' on 1 pulsar status
-    on 4 sh -c 'mkdir /srv; echo "pulsar.volumes:/volumes/db/data /srv pulsarfs _netdev,ro 0 0" >/etc/fstab
-        systemctl daemon-reload; mount -a && mount -a && test -s /srv/first && test "$(findmnt -n /srv | wc -l)" = 1 && umount /srv'
+    on 4 sh -ec 'mkdir -p /srv; echo "pulsar.volumes:/volumes/db/data /srv pulsarfs _netdev,ro 0 0" >/etc/fstab
+        systemctl daemon-reload; mount -a; mount -a; test -s /srv/first; test "$(findmnt -n /srv | wc -l)" = 1; umount /srv'
 }
 
 ending() {

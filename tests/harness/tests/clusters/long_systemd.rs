@@ -54,6 +54,12 @@ fn guests_migrate_and_restart_after_losses() {
 }
 
 #[test]
+#[ignore = "long: needs systemd and Docker; alone, because a busy machine would prolong its cut"]
+fn docker_engines_and_a_swarm_share_volumes() {
+    script("long_docker.sh", &[], &[SYSTEMD, POSTGRES, "/usr/bin/jq"], LIMIT * 2);
+}
+
+#[test]
 #[ignore = "long: needs systemd, PostgreSQL and nginx"]
 fn drill_of_cuts_shows_no_error() {
     drill("cuts");
