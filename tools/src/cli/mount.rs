@@ -57,7 +57,8 @@ const POLL: Duration = Duration::from_millis(250);
 
 /// `pulsar mount`. No line of fstab names its mounts, so they always get the prefix.
 pub(super) fn run_as_remote(place: &Place, args: MountArgs) -> Outcome<u8> {
-    run(place, &MountArgs { name: format!("{SOURCE_PREFIX}{}", args.name.trim_start_matches(SOURCE_PREFIX)), ..args })
+    let name = format!("{SOURCE_PREFIX}{}", args.name.strip_prefix(SOURCE_PREFIX).unwrap_or(&args.name));
+    run(place, &MountArgs { name, ..args })
 }
 
 pub(super) fn run(place: &Place, args: &MountArgs) -> Outcome<u8> {
@@ -78,11 +79,11 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     if options.parsed.is_remount() && !args.fake {
         return remount(place, &args.dir, options, namespace);
     }
-    if args.name.contains(":/") {
-        return mount_directory(place, args, options);
-    }
     let (prefix, name) = args.name.strip_prefix(SOURCE_PREFIX).map_or(("", &*args.name), |name| (SOURCE_PREFIX, name));
     let args = &MountArgs { name: name.to_owned(), ..args.clone() };
+    if args.name.contains(":/") && !args.name.starts_with('/') {
+        return mount_directory(place, args, options);
+    }
     let is_there = || in_namespace(namespace, || mounted_at(&mount_point(&args.dir)?));
     if is_for_all() && is_there()?.is_some_and(|there| there.name() == args.name) {
         return Ok(());
@@ -166,9 +167,7 @@ fn bind_options(options: &MountOptions) -> Outcome<Vec<String>> {
 
 /// Mounts `FS:/PATH`, as a bind mount. So all such mounts of a node share one cache.
 fn mount_directory(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()> {
-    // A file system may have the name of the prefix.
-    let text = args.name.strip_prefix(SOURCE_PREFIX).filter(|rest| rest.contains(":/")).unwrap_or(&args.name);
-    let (handle, options) = (text.parse::<volumes::Handle>().map_err(volume::failure)?, bind_options(options)?);
+    let (handle, options) = (args.name.parse::<volumes::Handle>().map_err(volume::failure)?, bind_options(options)?);
     if args.namespace.is_some() {
         bail!("cannot mount {handle} in another namespace; mount the whole file system there");
     }
