@@ -210,7 +210,7 @@ impl Plugin {
         let handle = Handle::Volume(name.clone());
         let mut records = self.volumes.records()?;
         records.retain(|record| record.client == Client::Docker && record.bind.handle == handle);
-        let containers = if records.is_empty() { Vec::new() } else { containers::find(&records)? };
+        let containers = containers::namespaces(&records)?;
         for record in records.iter().filter(|record| user.is_none_or(|user| user == record.user)) {
             let turn = self.volumes.turn(&record.user)?;
             let users = containers.iter().filter(|container| container.uses(record)).count();

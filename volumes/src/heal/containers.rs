@@ -39,34 +39,39 @@ fn id_of(pid: u32) -> Option<String> {
     String::from_utf8_lossy(&procfs::read(pid, "cgroup")?).lines().find_map(id_in).map(String::from)
 }
 
-/// The containers that have a mount on one of the records' devices.
-pub(crate) fn find(records: &[Record]) -> Result<Vec<Container>> {
+/// The other mount namespaces that have a mount on one of the records' devices. These have no id. A tenancy must also outlast the
+/// container of a runtime that names its control groups differently.
+pub(crate) fn namespaces(records: &[Record]) -> Result<Vec<Container>> {
+    if records.is_empty() {
+        return Ok(Vec::new());
+    }
     let all = procfs::processes().ok_or(std::io::ErrorKind::NotFound).context(|| "cannot list the processes".into())?;
-    let (own, mut namespaces) = (std::process::id(), BTreeMap::<PathBuf, Vec<u32>>::new());
+    let mut namespaces = BTreeMap::<PathBuf, Vec<u32>>::new();
     for pid in all {
         if let Some(namespace) = procfs::link(pid, "ns/mnt") {
             namespaces.entry(namespace).or_default().push(pid);
         }
     }
-    procfs::link(own, "ns/mnt").and_then(|own| namespaces.remove(&own));
+    procfs::link(std::process::id(), "ns/mnt").and_then(|own| namespaces.remove(&own));
+    let describe = |(namespace, processes): (PathBuf, Vec<u32>)| {
+        let mounts = processes.iter().find_map(|pid| mounts::of(pid).ok())?;
+        let is_meant = mounts.iter().any(|mount| records.iter().any(|record| record.device() == mount.device));
+        is_meant.then_some(Container { id: String::new(), processes, namespace, mounts })
+    };
+    Ok(namespaces.into_iter().filter_map(describe).collect())
+}
+
+/// The containers in these namespaces. The driver kills no other process.
+pub(crate) fn find(records: &[Record]) -> Result<Vec<Container>> {
     // The whole machine may be a container.
-    let (own_id, mut found) = (id_of(own), Vec::new());
-    for (namespace, processes) in namespaces {
-        let mounts = processes.iter().find_map(|pid| mounts::of(pid).ok()).unwrap_or_default();
-        if !mounts.iter().any(|mount| records.iter().any(|record| record.device() == mount.device)) {
-            continue;
-        }
+    let (own_id, mut found) = (id_of(std::process::id()), Vec::new());
+    for whole in namespaces(records)? {
         let mut by_id = BTreeMap::<String, Vec<u32>>::new();
-        for (id, pid) in processes.into_iter().filter_map(|pid| Some((id_of(pid)?, pid))) {
+        for (id, pid) in whole.processes.iter().filter_map(|pid| Some((id_of(*pid)?, *pid))) {
             by_id.entry(id).or_default().push(pid);
         }
         let inner = by_id.into_iter().filter(|(id, _)| Some(id) != own_id.as_ref());
-        found.extend(inner.map(|(id, processes)| Container {
-            id,
-            processes,
-            namespace: namespace.clone(),
-            mounts: mounts.clone(),
-        }));
+        found.extend(inner.map(|(id, processes)| Container { id, processes, ..whole.clone() }));
     }
     Ok(found)
 }

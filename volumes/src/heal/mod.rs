@@ -73,10 +73,10 @@ impl<'a> Round<'a> {
             None => mounts::on(&self.table, &record.bind.target).next().is_none(),
         };
         let suspects = Vec::from_iter(self.records.iter().filter(is_suspect).cloned());
-        let containers = if suspects.is_empty() { Vec::new() } else { containers::find(&suspects)? };
+        let containers = containers::namespaces(&suspects)?;
         for record in suspects {
             let Some(turn) = self.turn(&record) else { continue };
-            if record.client != Client::Mount && containers.iter().any(|container| container.uses(&record)) {
+            if record.tenancy.is_some() && containers.iter().any(|container| container.uses(&record)) {
                 // Zero marks a record that Docker has given up, and that only waits for its container.
                 if record.expires.is_some_and(|expires| !expires.is_zero()) {
                     self.volumes.note(&Record { expires: Some(now + UNUSED_MAX), ..record })?;
@@ -226,7 +226,7 @@ impl<'a> Round<'a> {
         // A restart does not help behind a fence.
         let is_fenced = |record: &Record| broken.fenced.iter().any(|(_, user)| *user == record.user);
         let struck = Vec::from_iter(self.records.iter().filter(is_struck).filter(|own| own.client != Client::Mount).cloned());
-        for container in if struck.is_empty() { Vec::new() } else { containers::find(&struck)? } {
+        for container in containers::find(&struck)? {
             let is_meant = |barred: &Barred| match barred {
                 Barred::Process { pid, .. } => container.processes.contains(pid),
                 Barred::Group { path, age } => {

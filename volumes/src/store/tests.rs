@@ -117,8 +117,9 @@ fn a_clone_keeps_all_attributes() {
     let copy = volumes.path(&handle("new")).unwrap();
     for path in ["", "dir", "dir/file", "link", "out", "pipe", "sparse"] {
         let [old, new] = [&data, &copy].map(|top| top.join(path).symlink_metadata().unwrap());
-        let facts =
-            |about: &fs::Metadata| (about.mode(), about.nlink(), about.modified().unwrap(), about.is_file().then(|| about.len()));
+        let facts = |about: &fs::Metadata| {
+            (about.mode(), about.nlink(), about.modified().unwrap(), about.is_file().then_some(about.len()))
+        };
         assert_eq!(facts(&old), facts(&new), "{path}");
         assert!(new.blocks() < 8 << 10, "{path}");
     }

@@ -7,6 +7,7 @@ use std::io::{Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
@@ -59,6 +60,15 @@ fn the_plugin_gives_one_node_the_volume() {
     cluster.wait_status(1, "n2 has the volume", SOON, |status| status["volumes"][0]["nodes"] == json!(["n2"]));
     let page = cluster.status(1).expect("a status")["page"].as_str().expect("a page").to_owned();
     assert!(sh(cluster.dir(), &format!("curl --noproxy '*' -fsS {page}metrics")).contains("volume=\"db\"} 2097152"));
+
+    // `docker cp` unmounts while the container runs. No control group names this one.
+    let script = format!("mount --bind '{}' /tmp && echo && read end", data.display());
+    let mut container = Command::new("unshare");
+    container.args(["-m", "--propagation", "slave", "sh", "-c", &script]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut container = container.spawn().expect("a namespace");
+    container.stdout.take().expect("a pipe").read_exact(&mut [0]).expect("a bind");
+    assert!(call(2, "Unmount").is_ok() && call(1, "Mount").is_err() && call(2, "Mount").is_ok());
+    container.wait().expect("the end of its input ends it");
 
     // The driver outlives its daemon, and releases the tenancy when that is back.
     cluster.stop(&[2]);
