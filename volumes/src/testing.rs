@@ -14,6 +14,8 @@ use std::sync::Arc;
 thread_local! {
     /// The steps that this thread makes before it crashes.
     static STEPS_LEFT: Cell<Option<u32>> = const { Cell::new(None) };
+    /// What happens in the place of that crash.
+    static EVENT: Cell<Option<Box<dyn FnOnce()>>> = const { Cell::new(None) };
 }
 
 struct Crash;
@@ -21,7 +23,7 @@ struct Crash;
 /// A place at which [`crash_after`] can end the work.
 pub(crate) fn step() {
     match STEPS_LEFT.take() {
-        Some(0) => resume_unwind(Box::new(Crash)),
+        Some(0) => EVENT.take().unwrap_or_else(|| resume_unwind(Box::new(Crash)))(),
         left => STEPS_LEFT.set(left.map(|left| left - 1)),
     }
 }
@@ -35,6 +37,13 @@ pub(crate) fn crash_after(steps: u32, work: impl FnOnce()) -> bool {
         Err(panic) if !panic.is::<Crash>() => resume_unwind(panic),
         result => result.is_err(),
     }
+}
+
+/// Lets something happen at a step of some work, which then continues.
+pub(crate) fn meet_after(steps: u32, event: impl FnOnce() + 'static, work: impl FnOnce()) {
+    EVENT.set(Some(Box::new(event)));
+    crash_after(steps, work);
+    assert!(EVENT.take().is_none(), "the work has fewer steps");
 }
 
 /// What the daemons know.

@@ -1,5 +1,5 @@
 use super::*;
-use crate::testing::{Fake, crash_after};
+use crate::testing::{Fake, crash_after, meet_after};
 use std::fs::{self, FileTimes};
 use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
 use std::path::Path;
@@ -176,6 +176,18 @@ fn tidy_spares_a_builder_at_work() {
     assert!(try_lock(&file).unwrap());
     top.make(".trash-of-a-user").unwrap();
     assert_eq!(remains(&fake), [&new, ".trash-of-a-user", "db"]);
+}
+
+#[test]
+fn tidy_spares_what_has_left_the_trash() {
+    let fake = Fake::new();
+    let volumes = fake.node("n1");
+    let (data, top) = (filled(&volumes, "db"), fake.dir(FS_NAME).join(TOP));
+    (0..20).for_each(|number| fs::write(data.join(number.to_string()), "").unwrap());
+    volumes.remove(&name("db")).unwrap();
+    let trash = fs::read_dir(&top).unwrap().next().unwrap().unwrap().path();
+    meet_after(6, move || fs::rename(trash, top.join("db")).unwrap(), || volumes.tidy(FS_NAME).unwrap());
+    assert!(fs::read_dir(data).unwrap().count() >= 15);
 }
 
 #[test]

@@ -63,8 +63,10 @@ fn despite_flags(dir: &Dir, name: &OsStr, change: &dyn Fn() -> io::Result<()>) -
     }
 }
 
-/// Removes an entry with all below it. `shelter` takes the directories that lie too deep, and shares their quota.
-fn remove(dir: &Dir, name: &OsStr, shelter: Option<&Dir>, depth: usize) -> io::Result<()> {
+/// Removes an entry with all below it. `shelter` takes the directories that lie too deep, and shares their quota. The work ends
+/// when `check` fails.
+fn remove(dir: &Dir, name: &OsStr, shelter: Option<&Dir>, depth: usize, check: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
+    check()?;
     match despite_flags(dir, name, &|| dir.unlink(name, AtFlags::empty())) {
         Err(error) if is_errno(&error, Errno::ISDIR) => {}
         other => return if_there(other).map(drop),
@@ -78,7 +80,7 @@ fn remove(dir: &Dir, name: &OsStr, shelter: Option<&Dir>, depth: usize) -> io::R
     loop {
         let mut is_empty = true;
         for name in below.names()? {
-            remove(&below, &name?, shelter, depth + 1)?;
+            remove(&below, &name?, shelter, depth + 1, check)?;
             is_empty = false;
         }
         match despite_flags(dir, name, &|| dir.unlink(name, AtFlags::REMOVEDIR)) {
@@ -127,6 +129,8 @@ impl Volumes {
         if let Some(fs) = source.filter(|fs| !fs.is_empty()) {
             if_found(self.daemon.delete_snapshot(&String::from_utf8_lossy(&fs), &snapshot_of(id)))?;
         }
-        remove(top, name.as_ref(), None, 0).context(what)
+        // A restore can give the directory its old name back, while the descriptors still lead into it.
+        let check = || top.point_to(name.as_ref()).map(drop);
+        if_there(remove(top, name.as_ref(), None, 0, &check)).map(drop).context(what)
     }
 }
