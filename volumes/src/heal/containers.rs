@@ -3,7 +3,7 @@
 //!
 //! Invariant: the search reads only `/proc`, so no dead or frozen mount delays it.
 
-use crate::binds::Record;
+use crate::binds::{Record, table};
 use crate::{Context, Result};
 use linux::mounts::{self, Mounted};
 use linux::procfs::{self, Stat};
@@ -19,6 +19,8 @@ pub(super) const SUBPATHS: &str = "volume-subpaths";
 const KUBELET_DIRS: [&str; 2] = ["kubernetes.io~csi", SUBPATHS];
 /// The unit of the times in `/proc`.
 const TICK: Duration = Duration::from_millis(10);
+/// How often the driver looks for killed containers to end, and the pause after each look.
+const END: (u32, Duration) = (50, Duration::from_millis(100));
 
 #[derive(Clone, Debug)]
 pub(crate) struct Container {
@@ -39,6 +41,16 @@ fn id_of(pid: u32) -> Option<String> {
     String::from_utf8_lossy(&procfs::read(pid, "cgroup")?).lines().find_map(id_in).map(String::from)
 }
 
+/// A service with `PrivateTmp` has the machine's root, and a copy of each mount. It would keep a tenancy for as long as it runs.
+fn without_copies(mut mounts: Vec<Mounted>, own: &[Mounted]) -> Vec<Mounted> {
+    let is_copy =
+        |mount: &Mounted| own.iter().any(|own| (own.device, &own.dir, &own.root) == (mount.device, &mount.dir, &mount.root));
+    if mounts.iter().any(|mount| mount.dir == Path::new("/") && is_copy(mount)) {
+        mounts.retain(|mount| !is_copy(mount));
+    }
+    mounts
+}
+
 /// The other mount namespaces that have a mount on one of the records' devices. These have no id. A tenancy must also outlast the
 /// container of a runtime that names its control groups differently.
 pub(crate) fn namespaces(records: &[Record]) -> Result<Vec<Container>> {
@@ -53,8 +65,9 @@ pub(crate) fn namespaces(records: &[Record]) -> Result<Vec<Container>> {
         }
     }
     procfs::link(std::process::id(), "ns/mnt").and_then(|own| namespaces.remove(&own));
+    let own = table()?;
     let describe = |(namespace, processes): (PathBuf, Vec<u32>)| {
-        let mounts = processes.iter().find_map(|pid| mounts::of(pid).ok())?;
+        let mounts = without_copies(processes.iter().find_map(|pid| mounts::of(pid).ok())?, &own);
         let is_meant = mounts.iter().any(|mount| records.iter().any(|record| record.device() == mount.device));
         is_meant.then_some(Container { id: String::new(), processes, namespace, mounts })
     };
@@ -74,6 +87,27 @@ pub(crate) fn find(records: &[Record]) -> Result<Vec<Container>> {
         found.extend(inner.map(|(id, processes)| Container { id, processes, ..whole.clone() }));
     }
     Ok(found)
+}
+
+/// Whether a process that [`find`] omits has the directory of a record. The driver cannot end it, so a fence must stay.
+pub(super) fn has_unknown_user(record: &Record) -> Result<bool> {
+    let own_id = id_of(std::process::id());
+    let is_unknown = |pid: u32| id_of(pid).is_none_or(|id| Some(id) == own_id);
+    // A process that has just ended has no id either.
+    let has_unknown = |whole: &Container| whole.processes.iter().any(|pid| is_unknown(*pid) && whole.has(*pid));
+    Ok(namespaces(std::slice::from_ref(record))?.iter().any(|whole| whole.uses(record) && has_unknown(whole)))
+}
+
+/// Kills containers until no process is left. Returns false if one survives.
+pub(super) fn end(containers: &[Container]) -> bool {
+    for _ in 0..END.0 {
+        if containers.iter().all(Container::is_gone) {
+            return true;
+        }
+        containers.iter().for_each(Container::kill);
+        std::thread::sleep(END.1);
+    }
+    false
 }
 
 impl Container {
@@ -107,9 +141,15 @@ impl Container {
             .any(|stat| u128::from(stat.started) <= time.as_nanos() / TICK.as_nanos())
     }
 
-    /// The processes that are left. One that has ended has no namespace any more, and another may have its id.
-    fn left(&self) -> impl Iterator<Item = &u32> {
-        self.processes.iter().filter(|pid| procfs::link(**pid, "ns/mnt").is_some_and(|namespace| namespace == self.namespace))
+    /// A process that has ended has no namespace any more, and another may have its id.
+    fn has(&self, pid: u32) -> bool {
+        procfs::link(pid, "ns/mnt").is_some_and(|namespace| namespace == self.namespace)
+            && (self.id.is_empty() || id_of(pid).is_some_and(|id| id == self.id))
+    }
+
+    /// The processes that are left, also new ones. These outlive the first one if a pod shares its process namespace.
+    fn left(&self) -> impl Iterator<Item = u32> {
+        procfs::processes().unwrap_or_else(|| self.processes.clone()).into_iter().filter(|pid| self.has(*pid))
     }
 
     /// The runtime then starts it again, if its policy says so.
@@ -133,6 +173,16 @@ mod tests {
             assert_eq!(id_in(&format!("0::{}", group.replace("ID", &id).replace("OUTER", &outer))), Some(&*id));
         }
         assert_eq!(id_in("0::/system.slice/docker.service"), None);
+    }
+
+    #[test]
+    fn a_service_uses_no_inherited_mount() {
+        let with_root = |device: &str| {
+            let lines =
+                [format!("1 0 {device} / / rw - ext4 d rw"), "2 1 0:9 /volumes/db/data /srv rw - fuse.pulsarfs d rw".into()];
+            Vec::from(lines.map(|line| Mounted::parse(line.as_bytes()).unwrap()))
+        };
+        assert_eq!(["8:1", "0:50"].map(|device| without_copies(with_root(device), &with_root("8:1")).len()), [0, 2]);
     }
 
     #[test]

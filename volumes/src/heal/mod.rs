@@ -4,6 +4,7 @@
 //! |---|---|
 //! | the mount, after a stop of the daemon | bind again, and then kill the containers that have the dead one |
 //! | the tenancy, because another node has taken the volume | take it again, kill the containers, and then lift the fence |
+//! | the tenancy, because a late release has ended it | take it again |
 //! | a program, which a loss has barred | kill its container |
 //!
 //! Invariants:
@@ -14,7 +15,7 @@
 pub(crate) mod containers;
 
 use crate::binds::{self, Client, Record, Turn, mounts};
-use crate::store::in_use;
+use crate::store::{in_use, own_prefix};
 use crate::{Barred, Bind, Broken, Context, Error, Kind, Result, Volumes, clock};
 use containers::{Container, SUBPATHS};
 use linux::mounts::Mounted;
@@ -25,8 +26,6 @@ use std::time::Duration;
 
 /// How long a record of Docker lasts without a container. The start of a container can copy files into the volume first.
 pub(crate) const UNUSED_MAX: Duration = Duration::from_secs(600);
-/// How often a round looks for killed containers to end, and the pause before each look.
-const END: (u32, Duration) = (50, Duration::from_millis(100));
 
 /// One look at all binds.
 pub(crate) struct Round<'a> {
@@ -49,6 +48,7 @@ impl<'a> Round<'a> {
         round.end_unused()?;
         round.release_unused();
         if !broken.is_restoring {
+            round.take_missing();
             round.regain();
             round.bind_again()?;
             round.kill_barred()?;
@@ -89,20 +89,44 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
-    /// Releases the tenancies whose binds have ended while the daemon could not.
+    /// Releases the tenancies whose binds or commands have ended while the daemon could not.
     fn release_unused(&self) {
-        let Volumes { daemon, .. } = self.volumes;
+        let (Volumes { daemon, .. }, own) = (self.volumes, own_prefix());
+        let is_ours = |user: &str| Client::of(user).is_some() || user.starts_with(&own);
         for fs in
             BTreeSet::from_iter(self.broken.live.iter().map(|(fs, _)| fs).chain(self.broken.fenced.iter().map(|(fs, _)| fs)))
         {
             let all = daemon.tenancies(fs).unwrap_or_default();
-            for tenancy in all.iter().filter(|tenancy| tenancy.is_here && Client::of(&tenancy.user).is_some()) {
+            for tenancy in all.iter().filter(|tenancy| tenancy.is_here && is_ours(&tenancy.user)) {
                 if self.records.iter().all(|record| record.user != tenancy.user)
                     && let Some(_turn) = self.volumes.try_turn(&tenancy.user)
                     && self.volumes.record(&tenancy.user) == Ok(None)
                 {
                     let _ = daemon.release(fs, &tenancy.user);
                 }
+            }
+        }
+    }
+
+    /// A release that has failed can still take effect after the next bind of its user. Nothing would keep other nodes out then.
+    fn take_missing(&mut self) {
+        let daemon = &self.volumes.daemon;
+        let is_bound = |record: &&Record| match record.client {
+            Client::Kubernetes => mounts::on(&self.table, &record.bind.target).next().is_some(),
+            client => client == Client::Docker,
+        };
+        let tenants = Vec::from_iter(self.records.iter().filter(is_bound).filter_map(|record| Some((record, record.tenancy?))));
+        for fs in BTreeSet::from_iter(tenants.iter().map(|(record, _)| record.bind.handle.fs())) {
+            let Ok(all) = daemon.tenancies(fs) else { continue };
+            let users = BTreeSet::from_iter(all.iter().filter(|own| own.is_here).map(|own| &own.user));
+            for (record, dir) in tenants.iter().filter(|(own, _)| own.bind.handle.fs() == fs && !users.contains(&own.user)) {
+                let (Some(_turn), handle) = (self.turn(record), &record.bind.handle) else { continue };
+                let error = match daemon.take(fs, *dir, &record.user, record.bind.access, None) {
+                    Ok(grant) if grant.in_the_way.is_empty() => continue,
+                    Ok(grant) => in_use(handle, &grant.in_the_way),
+                    Err(error) => error,
+                };
+                self.troubles.insert(format!("the users of {handle} keep no other node out: {error}"));
             }
         }
     }
@@ -138,7 +162,7 @@ impl<'a> Round<'a> {
         let users = || {
             Result::Ok(Vec::from_iter(containers::find(std::slice::from_ref(record))?.into_iter().filter(|own| own.uses(record))))
         };
-        if !users()?.iter().all(|container| self.may_restart(container)) {
+        if containers::has_unknown_user(record)? || !users()?.iter().all(|container| self.may_restart(container)) {
             return Err(Error::new(Kind::InUse, "another node has used the volume; stop its containers here"));
         }
         if self.volumes.open(handle)?.dir.ino().ok() != Some(dir) {
@@ -151,13 +175,10 @@ impl<'a> Round<'a> {
         // A container that starts from now on sees all that the other node has written.
         let users = users()?;
         users.iter().for_each(|container| self.kill(container, record, "another node has used the volume meanwhile"));
-        for _ in 0..END.0 {
-            if users.iter().all(Container::is_gone) {
-                return daemon.lift(handle.fs(), dir, &record.user);
-            }
-            std::thread::sleep(END.1);
+        if !containers::end(&users) {
+            return Err(Error::new(Kind::Busy, "a container survives SIGKILL"));
         }
-        Err(Error::new(Kind::Busy, "a container survives SIGKILL"))
+        daemon.lift(handle.fs(), dir, &record.user)
     }
 
     fn bind_again(&mut self) -> Result<()> {
@@ -257,15 +278,4 @@ fn remove_subpaths(target: &Path) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_empty_points_of_subpaths_go() {
-        let pod = tempfile::tempdir().unwrap();
-        let points = ["db/main/0", "db/main/1/full", "other/main/0"].map(|point| pod.path().join(SUBPATHS).join(point));
-        points.iter().for_each(|point| std::fs::create_dir_all(point).unwrap());
-        remove_subpaths(&pod.path().join("volumes/kubernetes.io~csi/db/mount"));
-        assert_eq!(points.map(|point| point.exists()), [false, true, true]);
-    }
-}
+mod tests;

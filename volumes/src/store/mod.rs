@@ -90,6 +90,11 @@ fn snapshot_of(id: &str) -> String {
     format!("clone-{id}")
 }
 
+/// How the users of [`Volumes::alone`] begin in this process.
+pub(crate) fn own_prefix() -> String {
+    format!("command/{}/", std::process::id())
+}
+
 fn too_deep() -> io::Error {
     io::Error::other(format!("it has more than {DEPTH_MAX} levels of directories"))
 }
@@ -340,13 +345,14 @@ impl Volumes {
     /// [`Kind::InUse`] if somebody uses it.
     pub fn alone(&self, name: &Name, work: &mut dyn FnMut() -> Result<()>) -> Result<()> {
         let handle = Handle::Volume(name.clone());
-        let user = format!("command/{}", new_id().context(|| "cannot get random numbers".into())?);
+        let user = own_prefix() + &new_id().context(|| "cannot get random numbers".into())?;
+        let _turn = self.turn(&user)?;
         let taken = self.take(&handle, &self.open(&handle)?, &user, Access::Sole, Some(std::process::id()));
         if let Err(error @ Error { kind: Kind::InUse, .. }) = taken {
             return Err(error);
         }
         let done = taken.and_then(|_| work());
-        // If this fails, the tenancy ends with this process.
+        // If this fails, the tenancy ends with this process, or in its next round of `heal`.
         let _ = self.daemon.release(name.fs(), &user);
         done
     }
