@@ -228,6 +228,16 @@ fn print_result(what: &str, snapshot: &str, report: &RestoreReport) {
     }
 }
 
+/// A restore would move a removed volume back out of the trash, and not notice the files that the removal deletes meanwhile.
+fn finish_removals(place: &Place, fs: &str) {
+    if let Ok(volumes) = super::volume::open(place)
+        && volumes.filesystems().is_ok_and(|all| all.iter().any(|own| own == fs))
+        && let Err(error) = volumes.tidy(fs)
+    {
+        eprintln!("warning: {error}");
+    }
+}
+
 /// Restores a directory below a mount, without a question.
 pub(super) fn directory(place: &Place, fs: &str, snapshot: &str, dir: &Path, no_save: bool) -> Outcome<u8> {
     let (fs, snapshot, path) = (fs.into(), Some(snapshot.into()), Some(dir.into()));
@@ -269,6 +279,9 @@ pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
         dir.iter().try_for_each(|dir| super::role::until_unlocked(dir))?;
     }
     dir.iter().filter(|_| site.scope.only.is_none()).try_for_each(|dir| super::receive::forget_partial(place, dir))?;
+    if site.is_root() || path == "/volumes" {
+        finish_removals(place, &site.fs);
+    }
     let report = site.order_restore(&snapshot, !no_save, false)?;
     if as_json {
         let RestoreReport { saved, failed, failures, above_limits, .. } = &report;

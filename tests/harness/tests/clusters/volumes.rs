@@ -113,6 +113,12 @@ fn commands_clone_restore_and_mount_directories() {
         "one\nvolumes/copy\n"
     );
 
+    // A restore takes no volume out of the trash, which a driver may be emptying.
+    let root = data.ancestors().nth(3).expect("the mount");
+    sh(root, &format!("mv volumes/copy volumes/.trash-{}", "0".repeat(32)));
+    on("snapshot restore pulsar.volumes one --yes");
+    assert_eq!(sh(root, "ls -A .snapshots/before-restore-*/volumes"), ".tidy\n");
+
     // One directory, read-only, which a stop of the daemon ends only for a moment.
     let target = cluster.dir().join("app");
     let mount = |source: &'static str, options: &'static str| ["mount", source, target.to_str().expect("a path"), "-o", options];
