@@ -124,7 +124,7 @@ ending() {
         await 30 says '^0$' driver_of $node
         await 30 fails on $node test -e /etc/systemd/system/multi-user.target.wants/pulsar-volumes.service
     done
-    on 4 dpkg --force-depends --remove pulsarfs >/dev/null 2>&1
+    on 4 dpkg --force-depends --remove pulsarfs >/dev/null
     says '^db ' on 1 pulsar volume list
 }
 

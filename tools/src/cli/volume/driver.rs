@@ -56,11 +56,14 @@ pub(super) fn serve(place: &Place, detach: bool) -> Outcome<u8> {
 /// Removes the mounts that only the volumes have needed.
 pub(in crate::cli) fn unmount_unused(driver: &Driver) {
     let (all, own) = (table::mounted().unwrap_or_default(), driver.run_dir.canonicalize().unwrap_or_default());
+    // Docker binds in its own namespaces. All other binds are in the table, and their records can outlast them for some seconds.
+    let mut records = std::fs::read_dir(own.join("binds")).into_iter().flatten().flatten();
+    if records.any(|record| record.file_name().to_string_lossy().starts_with("docker")) {
+        return;
+    }
     let is_alone = |device| all.iter().filter(|mount| mount.device == device).count() == 1;
     for mount in all.iter().filter(|mount| mount.dir.parent() == Some(&own.join("mounts")) && is_alone(mount.device)) {
-        if !driver.has_binds() {
-            let _ = fuse::unmount(&mount.dir, fuse::Unmount::Idle);
-        }
+        let _ = fuse::unmount(&mount.dir, fuse::Unmount::Idle);
     }
 }
 
