@@ -73,6 +73,10 @@ impl Dir {
 
     pub(crate) fn rename(&self, from: impl AsRef<Path>, into: &Dir, to: impl AsRef<Path>) -> io::Result<()> {
         before_change();
+        #[cfg(test)]
+        if crate::testing::IS_FULL.get() {
+            return Err(Errno::NOSPC.into());
+        }
         Ok(fs::renameat(self, from.as_ref(), into, to.as_ref())?)
     }
 

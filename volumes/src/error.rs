@@ -62,6 +62,9 @@ impl<T, E: Into<io::Error>> Context<T> for std::result::Result<T, E> {
 fn explain(what: &str, error: &io::Error) -> Error {
     match Errno::from_io_error(error) {
         Some(Errno::NOTCONN | Errno::CONNABORTED) => Error::new(Kind::Unavailable, format!("{what}: pulsard is not running")),
+        _ if error.kind() == io::ErrorKind::StorageFull => {
+            Error::new(Kind::Failed, format!("{what}: {error}; 'pulsar status' says how a full file system gets space"))
+        }
         _ => Error::new(Kind::Failed, format!("{what}: {error}")),
     }
 }

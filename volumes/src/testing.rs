@@ -16,6 +16,8 @@ thread_local! {
     static STEPS_LEFT: Cell<Option<u32>> = const { Cell::new(None) };
     /// What happens in the place of that crash.
     static EVENT: Cell<Option<Box<dyn FnOnce()>>> = const { Cell::new(None) };
+    /// Whether each rename fails, as on a full file system with snapshots.
+    pub(crate) static IS_FULL: Cell<bool> = const { Cell::new(false) };
 }
 
 struct Crash;
@@ -82,9 +84,9 @@ impl Fake {
     }
 
     pub(crate) fn node(&self, name: &str) -> Arc<Volumes> {
-        let run_dir = self.dir.path().join(format!(".{name}"));
-        std::fs::create_dir_all(&run_dir).unwrap();
-        let (settings, docker_socket) = (run_dir.join("settings"), run_dir.join("docker.sock"));
+        let [run_dir, state_dir] = ["", "-state"].map(|kind| self.dir.path().join(format!(".{name}{kind}")));
+        std::fs::create_dir_all(&run_dir).and_then(|()| std::fs::create_dir_all(&state_dir)).unwrap();
+        let (settings, docker_socket) = (state_dir.join("settings"), run_dir.join("docker.sock"));
         let site = Site { node: name.into(), run_dir, settings, docker_socket, kubelet_dir: None, owns_machine: false };
         Arc::new(Volumes::new(Arc::new(Fake { node: name.into(), ..self.clone() }), site))
     }

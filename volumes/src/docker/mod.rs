@@ -146,13 +146,15 @@ impl Plugin {
 
     /// The names of the volumes. While the daemon is down, these are the ones that this node has seen last.
     fn names(&self) -> Result<Vec<String>> {
-        let file = self.volumes.site.run_dir.join("docker-names");
+        // A boot empties `run_dir`, and Docker may start before the daemon.
+        let file = self.volumes.site.settings.with_file_name("docker-names");
         let listed = self.volumes.names(FS_NAME).map(|names| String::from_iter(names.iter().map(|name| format!("{name}\n"))));
         let _one = self.noting.lock();
         let known = std::fs::read_to_string(&file).ok();
         if let Some(listed) = listed.as_ref().ok().filter(|listed| known.as_ref() != Some(listed)) {
             let new = file.with_extension("new");
-            let _ = std::fs::write(&new, listed).and_then(|()| std::fs::rename(new, &file));
+            let write = |mut new: std::fs::File| new.write_all(listed.as_bytes()).and_then(|()| new.sync_all());
+            let _ = std::fs::File::create(&new).and_then(write).and_then(|()| std::fs::rename(new, &file));
         }
         Ok(listed.or_else(|error| known.ok_or(error))?.lines().map(String::from).collect())
     }

@@ -68,6 +68,15 @@ fn volumes_stay_known_without_the_daemon() {
 }
 
 #[test]
+fn volumes_stay_known_after_a_boot() {
+    let (fake, Engine(volumes, part), _two) = engines();
+    drop(part);
+    std::fs::remove_dir_all(&volumes.site.run_dir).unwrap();
+    fake.state().is_down = true;
+    Engine::new(&fake, "n1").on("Get", "").unwrap();
+}
+
+#[test]
 fn no_crash_leaves_a_tenancy() {
     for steps in 0.. {
         let (fake, one, _two) = engines();

@@ -202,7 +202,7 @@ impl Driver {
         };
         let bytes = claim.bytes(REQUEST).max(volume.bytes("/spec/capacity/storage")).unwrap_or_default();
         // An administrator may have given it more.
-        if self.volumes.spec(&name)?.size_bytes.is_some_and(|size| size < bytes) {
+        if self.volumes.size(&Handle::Volume(name.clone()))?.is_some_and(|size| size < bytes) {
             self.volumes.resize(&name, Some(bytes))?;
         }
         let size = quantity::show(bytes);

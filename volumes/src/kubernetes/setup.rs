@@ -83,7 +83,8 @@ pub fn export(volumes: &Volumes, filesystems: &[String]) -> Result<Vec<Value>> {
         if taken.insert((claimed.namespace.clone(), claimed.claim.clone())) {
             claimed.uid.clear();
         }
-        claimed.volume(name.name(), &Handle::Volume(name.clone()), size.unwrap_or(UNLIMITED_BYTES), true)
+        let handle = Handle::Volume(name.clone());
+        claimed.volume(name.name(), &handle, volumes.size(&handle).unwrap_or(size).unwrap_or(UNLIMITED_BYTES), true)
     };
     Ok(all.into_iter().map(export).collect())
 }

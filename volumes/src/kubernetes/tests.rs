@@ -333,6 +333,16 @@ fn a_rebuilt_kubernetes_gets_its_volumes() {
 }
 
 #[test]
+fn an_export_has_the_true_size() {
+    let world = World::new();
+    world.filled("db");
+    let volumes = &world.driver.volumes;
+    // A restore brings an old description back.
+    volumes.update(&"pvc-uid-db".parse().unwrap(), &|spec| spec.size_bytes = Some(1 << 20)).unwrap();
+    assert_eq!(setup::export(volumes, &[FS_NAME.into()]).unwrap()[0].text("/spec/capacity/storage"), "8Mi");
+}
+
+#[test]
 fn the_last_user_deletes_a_snapshot() {
     let world = World::new();
     for claim in ["a", "b"] {

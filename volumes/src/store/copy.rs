@@ -59,7 +59,7 @@ pub(super) fn tree(from: Dir, to: Dir) -> io::Result<()> {
 
 fn at(pair: &Pair, name: &OsStr, error: &io::Error) -> io::Error {
     let advice = if is_errno(error, Errno::DQUOT) { "; choose a larger size" } else { "" };
-    io::Error::other(format!("{:?}: {error}{advice}", pair.path.join(name)))
+    io::Error::new(error.kind(), format!("{:?}: {error}{advice}", pair.path.join(name)))
 }
 
 impl Walk<'_> {

@@ -4,7 +4,8 @@
 //! begins as `volumes/.new-ID`, and ends as `volumes/.trash-ID`.
 //!
 //! Invariants:
-//! - One rename makes a volume appear, after all its files are durable. One rename makes it vanish.
+//! - One rename makes a volume appear, after all its files are durable. One rename makes it vanish. Only a file system
+//!   without space for that rename shows a volume while its files go.
 //! - A removal or a restore has the only tenancy of its volume.
 
 mod copy;
@@ -198,6 +199,16 @@ impl Volumes {
         read_spec(&if_found(self.root(name.fs()))?.ok_or_else(|| missing(&handle))?.1, &handle)
     }
 
+    /// The limit of a handle. The quota decides, because `pulsar quota set` changes no description.
+    pub fn size(&self, handle: &Handle) -> Result<Option<u64>> {
+        let Opened { dir, spec, .. } = self.open(handle)?;
+        let quota = match handle {
+            Handle::Volume(name) => self.daemon.usage(name.fs(), Some(dir.ino().context(|| format!("cannot open {name}"))?))?,
+            _ => Vec::new(),
+        };
+        Ok(quota.first().map_or(spec.and_then(|spec| spec.size_bytes), |quota| quota.size_bytes))
+    }
+
     /// The file systems that may have volumes.
     pub fn filesystems(&self) -> Result<Vec<String>> {
         let others = self.daemon.settings()?.into_keys().filter_map(|key| key.strip_prefix(FS_KEY).map(String::from));
@@ -238,12 +249,12 @@ impl Volumes {
         let top = self.make_top(name.fs())?;
         let mut is_new = false;
         if if_found(self.spec(name))?.is_none() {
-            let source = from.map(|from| self.open(from)).transpose()?;
-            let size_bytes = spec.size_bytes.or(source.and_then(|source| source.spec?.size_bytes));
+            let size_bytes = spec.size_bytes.or(from.map(|from| self.size(from)).transpose()?.flatten());
             let spec = Spec { size_bytes: size_bytes.map(|size| size.max(SIZE_MIN)), ..spec.clone() };
             let id = new_id().context(what)?;
             let built = self.build(&top, &id, name, &spec, from);
-            if built != Ok(true) {
+            // An attempt that has filled the file system has left no space for a rename.
+            if built != Ok(true) && self.empty(&top, NEW, &id).is_err() {
                 let _ = self.discard(&top, &format!("{NEW}{id}"), &id);
             }
             is_new = built?;
@@ -311,7 +322,8 @@ impl Volumes {
         let size_bytes = size_bytes.map(|size| size.max(SIZE_MIN));
         let dir = self.open(&Handle::Volume(name.clone()))?.dir.ino().context(|| format!("cannot open {name}"))?;
         self.daemon.limit(name.fs(), dir, size_bytes)?;
-        self.update(name, &|spec| spec.size_bytes = size_bytes)
+        let noted = self.update(name, &|spec| spec.size_bytes = size_bytes);
+        noted.map_err(|error| Error::new(error.kind, format!("the new size holds, but repeat the change later: {error}")))
     }
 
     /// Asks for a tenancy of an open directory.
@@ -361,13 +373,18 @@ impl Volumes {
     pub fn remove(&self, name: &Name) -> Result<()> {
         let what = || format!("cannot remove the volume {name}");
         let Some(top) = if_found(self.top(name.fs()))? else { return Ok(()) };
-        let mut discard = || new_id().and_then(|id| self.discard(&top, name.name(), &id)).context(what);
+        let mut discard = || match new_id().and_then(|id| self.discard(&top, name.name(), &id)) {
+            Err(error) if is_errno(&error, Errno::NOSPC) => trash::remove_in_place(&top, name.name()).context(what),
+            other => other.context(what),
+        };
         let has_spec = top.open(format!("{}/{SPEC}", name.name()), OFlags::PATH).is_ok();
         match top.enter(format!("{}/{DATA}", name.name())) {
             // Nobody can bind such a volume.
             Err(error) if has_spec && is_no_directory(&error) => discard()?,
             _ => _ = if_found(self.alone(name, &mut discard))?,
         }
+        // A removal in place leaves the empty directory.
+        let _ = top.unlink(name.name(), AtFlags::REMOVEDIR);
         top.sync().context(what)
     }
 

@@ -1,5 +1,5 @@
 use super::*;
-use crate::testing::{Fake, crash_after, meet_after};
+use crate::testing::{Fake, IS_FULL, crash_after, meet_after};
 use std::fs::{self, FileTimes};
 use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
 use std::path::Path;
@@ -179,6 +179,20 @@ fn tidy_spares_a_builder_at_work() {
 }
 
 #[test]
+fn unfinished_volumes_go_without_other_trash() {
+    let fake = Fake::new();
+    let volumes = fake.node("n1");
+    filled(&volumes, "huge");
+    volumes.remove(&name("huge")).unwrap();
+    let top = volumes.top(FS_NAME).unwrap();
+    let names = || Vec::from_iter(top.names().unwrap().flatten());
+    let trash = names();
+    sized().write(&top.make(format!("{NEW}{}", new_id().unwrap())).and_then(|home| home.create(SPEC)).unwrap()).unwrap();
+    volumes.tidy_unfinished(FS_NAME).unwrap();
+    assert_eq!(names(), trash);
+}
+
+#[test]
 fn tidy_spares_what_has_left_the_trash() {
     let fake = Fake::new();
     let volumes = fake.node("n1");
@@ -197,6 +211,68 @@ fn a_volume_regains_its_quota() {
     fake.state().limits.clear();
     fake.node("n1").lend(&handle("db"), "docker-1", Duration::MAX).unwrap();
     assert_eq!(limit_of(&fake, &data), SIZE);
+}
+
+#[test]
+fn a_removal_needs_no_space() {
+    for steps in 0.. {
+        let fake = Fake::new();
+        let volumes = fake.node("n1");
+        let [_, kept] = ["gone", "kept"].map(|name| filled(&volumes, name).join("dir/file"));
+        IS_FULL.set(true);
+        let has_crashed = crash_after(steps, || volumes.remove(&name("gone")).unwrap());
+        remains(&fake);
+        volumes.remove(&name("gone")).unwrap();
+        assert_eq!((remains(&fake), kept.exists()), (vec!["kept".into()], true), "step {steps}");
+        IS_FULL.set(false);
+        if !has_crashed {
+            break;
+        }
+    }
+}
+
+#[test]
+fn a_clone_without_space_leaves_nothing() {
+    let fake = Fake::new();
+    let volumes = fake.node("n1");
+    filled(&volumes, "old");
+    IS_FULL.set(true);
+    let error = volumes.create(&name("new"), &sized(), Some(&handle("old"))).unwrap_err();
+    assert_eq!(remains(&fake), ["old"]);
+    assert!(error.message.contains("pulsar status"), "{error}");
+}
+
+#[test]
+fn a_full_file_system_empties_its_trash() {
+    let fake = Fake::new();
+    let volumes = fake.node("n1");
+    filled(&volumes, "db");
+    volumes.remove(&name("db")).unwrap();
+    let (top, new) = (volumes.top(FS_NAME).unwrap(), format!("{NEW}{}", new_id().unwrap()));
+    sized().write(&top.make(&new).and_then(|home| home.create(SPEC)).unwrap()).unwrap();
+    IS_FULL.set(true);
+    assert!(volumes.tidy(FS_NAME).is_err());
+    assert!(top.names().unwrap().all(|name| !name.unwrap().to_string_lossy().starts_with(".trash")));
+}
+
+#[test]
+fn a_resize_without_space_names_its_effect() {
+    let fake = Fake::new();
+    let volumes = fake.node("n1");
+    let data = filled(&volumes, "db");
+    IS_FULL.set(true);
+    assert!(volumes.resize(&name("db"), Some(SIZE_MIN)).unwrap_err().message.starts_with("the new size holds"));
+    assert_eq!(limit_of(&fake, &data), Some(SIZE_MIN));
+}
+
+#[test]
+fn a_clone_gets_the_true_size() {
+    let fake = Fake::new();
+    let volumes = fake.node("n1");
+    let dir = filled(&volumes, "old").metadata().unwrap().ino();
+    volumes.daemon.limit(FS_NAME, dir, Some(1 << 30)).unwrap();
+    volumes.create(&name("new"), &Spec::default(), Some(&handle("old"))).unwrap();
+    assert_eq!(limit_of(&fake, &volumes.path(&handle("new")).unwrap()), Some(1 << 30));
 }
 
 #[test]

@@ -1,8 +1,9 @@
 //! Frees the space of removed volumes, and of those that a crash has left unfinished.
 //!
-//! Invariant: only a directory named `.trash-ID` is emptied. A builder whose directory has got that name fails at its own rename.
+//! Invariant: only a directory named `.trash-ID` is emptied, except by its builder or its only tenant. A builder whose directory has
+//! got that name fails at its own rename.
 
-use super::{NEW, SOURCE, SPEC, snapshot_of};
+use super::{DATA, NEW, SOURCE, SPEC, snapshot_of};
 use crate::dir::{Dir, if_there, is_errno, new_id, try_lock};
 use crate::error::if_found;
 use crate::{Context, Result, Volumes, clock};
@@ -90,6 +91,16 @@ fn remove(dir: &Dir, name: &OsStr, shelter: Option<&Dir>, depth: usize, check: &
     }
 }
 
+/// Removes a volume without a rename. Its description goes last, so that the caller can repeat this.
+pub(super) fn remove_in_place(top: &Dir, name: &str) -> io::Result<()> {
+    let home = top.enter(name)?;
+    remove(&home, DATA.as_ref(), None, 1, &|| Ok(()))?;
+    for entry in Vec::from_iter(home.names()?.filter(|entry| !entry.as_ref().is_ok_and(|entry| entry == SPEC))) {
+        remove(&home, &entry?, None, 1, &|| Ok(()))?;
+    }
+    home.unlink(SPEC, AtFlags::empty())
+}
+
 impl Volumes {
     /// Moves a volume into the trash.
     pub(super) fn discard(&self, top: &Dir, name: &str, id: &str) -> io::Result<()> {
@@ -102,11 +113,8 @@ impl Volumes {
     pub fn tidy(&self, fs: &str) -> Result<()> {
         let what = || format!("cannot free the space of the removed volumes of {fs}");
         let Some(top) = if_found(self.top(fs))? else { return Ok(()) };
-        for id in ids(&top, NEW).context(what)? {
-            let new = format!("{NEW}{id}");
-            let discard = |home| if is_abandoned(&home)? { self.discard(&top, &new, &id) } else { Ok(()) };
-            if_there(top.enter(&new).and_then(discard)).context(what)?;
-        }
+        // On a full file system this fails until the trash is empty.
+        let discarded = self.discard_abandoned(&top);
         while !ids(&top, TRASH).context(what)?.is_empty() {
             // Two nodes would take the tokens from each other.
             let turn = top.open(".tidy", OFlags::RDWR | OFlags::CREATE);
@@ -116,14 +124,35 @@ impl Volumes {
                 continue;
             }
             // A failure must not keep the other ones.
-            let results = Vec::from_iter(ids(&top, TRASH).context(what)?.iter().map(|id| self.empty(&top, id)));
+            let results = Vec::from_iter(ids(&top, TRASH).context(what)?.iter().map(|id| self.empty(&top, TRASH, id)));
             results.into_iter().collect::<Result<()>>()?;
         }
-        Ok(())
+        discarded.map(drop).context(what)
     }
 
-    fn empty(&self, top: &Dir, id: &str) -> Result<()> {
-        let name = format!("{TRASH}{id}");
+    /// Removes only the volumes that crashes have left unfinished. It waits for no other trash.
+    pub fn tidy_unfinished(&self, fs: &str) -> Result<()> {
+        let Some(top) = if_found(self.top(fs))? else { return Ok(()) };
+        let ids = self.discard_abandoned(&top).context(|| format!("cannot remove the unfinished volumes of {fs}"))?;
+        ids.iter().try_for_each(|id| self.empty(&top, TRASH, id))
+    }
+
+    /// Moves the volumes whose builders have ended into the trash. Returns their ids.
+    fn discard_abandoned(&self, top: &Dir) -> io::Result<Vec<String>> {
+        let mut discarded = Vec::new();
+        for id in ids(top, NEW)? {
+            let new = format!("{NEW}{id}");
+            let is_abandoned = if_there(top.enter(&new).and_then(|home| is_abandoned(&home)))? == Some(true);
+            if is_abandoned && if_there(self.discard(top, &new, &id))?.is_some() {
+                discarded.push(id);
+            }
+        }
+        Ok(discarded)
+    }
+
+    /// Removes a directory that is no volume, with the snapshot of its clone.
+    pub(super) fn empty(&self, top: &Dir, prefix: &str, id: &str) -> Result<()> {
+        let name = format!("{prefix}{id}");
         let what = || format!("cannot remove volumes/{name}");
         let source = if_there(top.read(format!("{name}/{SOURCE}"))).context(what)?;
         if let Some(fs) = source.filter(|fs| !fs.is_empty()) {
