@@ -64,7 +64,7 @@ pub(super) struct RestoreArgs {
     /// Take no snapshot of the present first. The restore then needs less space, and cannot be undone
     #[arg(long)]
     no_save: bool,
-    /// Do not ask, and restore a whole file system even while services run there
+    /// Do not ask, and restore even while services or containers use the files
     #[arg(long, short)]
     yes: bool,
     /// ZFS needs this to roll back past later snapshots. A restore keeps them
@@ -264,6 +264,9 @@ pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
     let (path, is_replica) = (show_path(&path.0), super::role::is_replica(&site.client, &site.fs)?);
     if is_replica && !site.is_root() {
         bail!("{} is a replica, so only a restore of all files can change it; copy the files out of .snapshots", site.fs);
+    }
+    if !yes {
+        super::volume::require_no_tenant(place, &site.fs, &path)?;
     }
     if site.is_root() && !yes {
         site.confirm_whole(&snapshot, !no_save)?;

@@ -73,7 +73,7 @@ fn drivers(place: &Place) -> Outcome<Vec<DriverStatus>> {
 }
 
 /// `a`, `a and b`, or `a, b and c`.
-fn in_words(names: &[&str]) -> String {
+pub(super) fn in_words(names: &[&str]) -> String {
     match names {
         [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
         _ => names.concat(),

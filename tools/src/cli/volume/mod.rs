@@ -9,20 +9,26 @@ use super::Place;
 use super::leave::{confirm, confirm_deletion};
 use crate::show::{json, table};
 use clap::{Args, Subcommand};
+use daemon::control::Request;
+use daemon::control::client::QUICK;
 use daemon::settings::Settings;
 use daemon::volumes::Driver;
 use link::Link;
 use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
+use node::report::answer::Answer;
 use node::report::size::{Size, human};
 use node::report::status::SCHEMA_VERSION;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
+use std::path::Path;
 use std::sync::Arc;
-use volumes::{Access, Error, Handle, Kind, Name, Site, Spec, Volumes};
+use volumes::{Access, Error, Handle, Kind, Name, Site, Spec, Tenancy, Usage, Volumes};
 
 /// The place at which Docker looks for the plugin `pulsar`.
 const DOCKER_SOCKET: &str = "/run/docker/plugins/pulsar.sock";
+/// The most volumes that a refusal names.
+const TENANTS_SHOWN: usize = 10;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum VolumeCommand {
@@ -156,6 +162,9 @@ fn resolve(volumes: &Volumes, text: &str) -> Outcome<Handle> {
     if !text.contains('/') || text.contains(":/") {
         return text.parse().map_err(failure);
     }
+    if text.starts_with(['/', '.']) {
+        bail!("{text:?} is a path; name a volume, or a directory of Pulsar as FS:/PATH");
+    }
     let (claim, snapshot) = text.find('@').map_or((text, ""), |at| text.split_at(at));
     let mut names = Vec::new();
     for fs in volumes.filesystems().map_err(failure)? {
@@ -178,8 +187,22 @@ impl Which {
     }
 }
 
+/// The calls of a mount wait for the majority, without a limit and without a word.
+fn warn_if_cut_off(place: &Place) {
+    if let Ok(Ok(Answer::Status(status))) = place.client().map(|client| client.try_call(Request::Status, QUICK))
+        && !status.current
+    {
+        eprintln!(
+            "warning: this node has no majority, so the command waits. You can interrupt it, and repeat it on another node"
+        );
+    }
+}
+
 pub(super) fn run(place: &Place, command: VolumeCommand) -> Outcome<u8> {
     let volumes = &open(place)?;
+    if !matches!(command, VolumeCommand::Serve { .. }) {
+        warn_if_cut_off(place);
+    }
     match command {
         VolumeCommand::Create { new, from } => create(volumes, &new, from.as_deref())?,
         VolumeCommand::Clone { source, new } => create(volumes, &new, Some(&source))?,
@@ -208,6 +231,7 @@ pub(super) fn run(place: &Place, command: VolumeCommand) -> Outcome<u8> {
 }
 
 pub(super) fn docker(place: &Place, command: &DockerCommand) -> Outcome<u8> {
+    warn_if_cut_off(place);
     if matches!(command, DockerCommand::Disable) {
         return disable(place, "docker").map(|()| 0);
     }
@@ -223,12 +247,13 @@ pub(super) fn docker(place: &Place, command: &DockerCommand) -> Outcome<u8> {
 fn create(volumes: &Volumes, new: &NewVolume, from: Option<&str>) -> Outcome<()> {
     let (name, from) = (&new.name, from.map(|from| resolve(volumes, from)).transpose()?);
     let spec = Spec { size_bytes: new.size, is_exclusive: new.exclusive, never_restarts: new.no_restart, ..Spec::default() };
-    let created = volumes.create(name, &spec, from.as_ref());
-    // This or an earlier attempt may have left files, and no driver may run.
-    if !matches!(created, Err(Error { kind: Kind::Unavailable, .. })) {
-        let _ = volumes.tidy(name.fs());
+    // An earlier attempt may have left files, and no driver may run.
+    if let Err(error @ Error { kind: Kind::Unavailable, .. }) = volumes.tidy_unfinished(name.fs()) {
+        return Err(failure(error));
     }
-    let (is_new, found) = (created.map_err(failure)?, volumes.spec(name).map_err(failure)?);
+    let is_new = volumes.create(name, &spec, from.as_ref()).map_err(failure)?;
+    let size_bytes = volumes.size(&Handle::Volume(name.clone())).map_err(failure)?;
+    let found = Spec { size_bytes, ..volumes.spec(name).map_err(failure)? };
     let size_bytes = spec.size_bytes.or(from.as_ref().and(found.size_bytes));
     match (is_new, found == Spec { size_bytes, ..spec }) {
         (true, _) => say!("created the volume {name}"),
@@ -266,6 +291,9 @@ fn remove(volumes: &Volumes, name: &Name, yes: bool) -> Outcome<()> {
     }
     volumes.remove(name).map_err(failure)?;
     say!("removed the volume {name}");
+    if volumes.daemon.snapshots(name.fs()).is_ok_and(|all| !all.is_empty()) {
+        say!("snapshots keep the space of the files that they have; see 'pulsar snapshot list {}'", name.fs());
+    }
     volumes.tidy(name.fs()).map_err(failure)
 }
 
@@ -288,20 +316,29 @@ fn listed(volumes: &Volumes, fs: &str) -> volumes::Result<Vec<Listed>> {
     }
     let usage = BTreeMap::from_iter(volumes.daemon.usage(fs, None)?.into_iter().map(|usage| (usage.path.clone(), usage)));
     let tenancies = volumes.daemon.tenancies(fs)?;
+    Ok(describe(all, &usage, &tenancies))
+}
+
+fn describe(all: Vec<(Name, Spec)>, usage: &BTreeMap<String, Usage>, tenancies: &[Tenancy]) -> Vec<Listed> {
     let describe = |(name, spec): (Name, Spec)| {
         let usage = usage.get(&format!("/{}", name.data().display()));
+        if let (None, Some(size)) = (usage, spec.size_bytes.map(human)) {
+            eprintln!(
+                "warning: the volume {name} has no quota now; its next container, or 'pulsar volume resize {name} \"{size}\"', sets one"
+            );
+        }
         let tenants = tenancies.iter().filter(|tenancy| tenancy.is_held && usage.is_some_and(|usage| usage.dir == tenancy.dir));
         Listed {
             name: name.to_string(),
-            fs: fs.into(),
+            fs: name.fs().into(),
             owner: spec.owner,
             used_bytes: usage.map(|usage| usage.used_bytes),
-            size_bytes: usage.map_or(spec.size_bytes, |usage| usage.size_bytes),
+            size_bytes: usage.and_then(|usage| usage.size_bytes),
             is_exclusive: spec.is_exclusive || tenants.clone().any(|tenancy| tenancy.access > Access::Shared),
             nodes: tenants.map(|tenancy| tenancy.node.clone()).collect(),
         }
     };
-    Ok(all.into_iter().map(describe).collect())
+    all.into_iter().map(describe).collect()
 }
 
 fn list(volumes: &Volumes, as_json: bool) -> Outcome<()> {
@@ -326,7 +363,73 @@ fn list(volumes: &Volumes, as_json: bool) -> Outcome<()> {
     Ok(())
 }
 
-#[test]
-fn the_daemon_knows_the_same_name() {
-    assert_eq!(volumes::FS_NAME, node::report::volumes::FS_NAME);
+/// The directories at or below a path that have tenants, each with its nodes.
+fn tenants(path: &str, usage: &[Usage], tenancies: &[Tenancy]) -> Vec<String> {
+    let describe = |usage: &Usage| {
+        let nodes = BTreeSet::from_iter(tenancies.iter().filter(|own| own.is_held && own.dir == usage.dir).map(|own| &*own.node));
+        let name = usage.path.strip_prefix("/volumes/").and_then(|rest| rest.strip_suffix("/data")).unwrap_or(&usage.path);
+        (!nodes.is_empty()).then(|| format!("{} on {}", name.escape_debug(), driver::in_words(&Vec::from_iter(nodes))))
+    };
+    usage.iter().filter(|usage| Path::new(&usage.path).starts_with(path)).filter_map(describe).collect()
+}
+
+/// Fails if the restore of a path would return a whole volume that is in use.
+pub(super) fn require_no_tenant(place: &Place, fs: &str, path: &str) -> Outcome<()> {
+    // A daemon of an older version has no tenancies.
+    let Some((daemon, tenancies)) =
+        open(place).ok().and_then(|own| Some((own.daemon.clone(), own.daemon.tenancies(fs).ok().filter(|all| !all.is_empty())?)))
+    else {
+        return Ok(());
+    };
+    let mut tenants = tenants(path, &daemon.usage(fs, None).map_err(failure)?, &tenancies);
+    if tenants.len() > TENANTS_SHOWN {
+        let more = tenants.split_off(TENANTS_SHOWN).len();
+        tenants.push(format!("and {more} more"));
+    }
+    if !tenants.is_empty() {
+        bail!(
+            "the restore would change the files of volumes that are in use: {}. \
+             Stop their containers, restore another volume with 'pulsar volume restore', or add --yes",
+            tenants.join("; ")
+        );
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn usage(dir: u64, name: &str) -> Usage {
+        Usage { dir, path: format!("/volumes/{name}/data"), used_bytes: 0, size_bytes: Some(7) }
+    }
+
+    #[test]
+    fn the_daemon_knows_the_same_name() {
+        assert_eq!(volumes::FS_NAME, node::report::volumes::FS_NAME);
+    }
+
+    #[test]
+    fn the_list_shows_only_true_limits() {
+        let all = ["a", "b"].map(|name| (name.parse().unwrap(), Spec { size_bytes: Some(5), ..Spec::default() }));
+        let listed = describe(all.into(), &[usage(1, "a")].map(|usage| (usage.path.clone(), usage)).into(), &[]);
+        assert_eq!(Vec::from_iter(listed.iter().map(|own| own.size_bytes)), [Some(7), None]);
+    }
+
+    #[test]
+    fn a_restore_meets_the_tenants_below() {
+        let tenancy = |(dir, node, is_held): (u64, &str, bool)| Tenancy {
+            dir,
+            node: node.into(),
+            is_here: false,
+            user: String::new(),
+            access: Access::Shared,
+            is_held,
+        };
+        let tenancies = [(1, "n1", true), (1, "n2", true), (2, "n3", true), (3, "n3", false)].map(tenancy);
+        let below = |path| tenants(path, &[usage(1, "db"), usage(2, "db2"), usage(3, "lost")], &tenancies).join("; ");
+        assert_eq!(["/", "/volumes"].map(below), ["db on n1 and n2; db2 on n3"; 2]);
+        assert_eq!(["/volumes/db", "/volumes/db/data"].map(below), ["db on n1 and n2"; 2]);
+        assert_eq!(["/volumes/db/data/file", "/other"].map(below), [""; 2]);
+    }
 }
