@@ -33,15 +33,10 @@ const FIXED: [(&str, u64, [u64; 3]); 24] = [
 ];
 
 /// Each of these has found a bug.
-const REGRESSIONS: [&str; 21] = [
-    "--seed 162 --mode concurrent",
-    "--seed 199401378 --steps 150 --mode concurrent",
-    "--seed 5012 --mode concurrent",
+const REGRESSIONS: [&str; 16] = [
     "--seed 301301 --mode concurrent --steps 40",
     "--seed 201674 --mode exact",
     "--seed 840233 --mode exact",
-    "--seed 147047744 --steps 150 --mode concurrent",
-    "--seed 5 --nodes 5 --mode concurrent",
     "--seed 15 --steps 25 --mode concurrent",
     "--seed 104048 --mode exact",
     "--seed 112001 --mode exact",
@@ -58,9 +53,19 @@ const REGRESSIONS: [&str; 21] = [
 ];
 
 /// Like `FIXED`. The first seed is added to that of the commit.
-const FRESH: [(&str, u64, [u64; 3]); 2] = [("--steps 150", 0, [0, 2, 30]), ("--nodes 5", 1000, [0, 2, 15])];
+const FRESH: [(&str, u64, [u64; 3]); 2] = [("--steps 150", 0, [0, 2, 30]), ("--nodes 5", 1000, [0, 1, 15])];
 
-const LONG: [&str; 3] = ["--sweep 19", "--sweep 1 --before return", "--costs --nodes 100"];
+/// These take long. The single seeds have each found a bug.
+const LONG: [&str; 8] = [
+    "--seed 162 --mode concurrent",
+    "--seed 199401378 --steps 150 --mode concurrent",
+    "--seed 5012 --mode concurrent",
+    "--seed 147047744 --steps 150 --mode concurrent",
+    "--seed 5 --nodes 5 --mode concurrent",
+    "--sweep 19",
+    "--sweep 1 --before return",
+    "--costs --nodes 100",
+];
 
 /// A run of the simulator.
 pub(crate) struct Run {

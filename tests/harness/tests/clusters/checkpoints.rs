@@ -90,7 +90,7 @@ fn survive_kills(count: usize) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: takes much processor time"]
 fn a_killed_job_leaves_the_same_files() {
     if has_criu() {
         survive_kills(2);
@@ -218,7 +218,7 @@ fn first_mistakes_and_late_obstacles_lose_nothing() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: takes much processor time"]
 fn sqlite_and_a_growing_input_continue() {
     if !has_criu() {
         return;

@@ -132,7 +132,7 @@ fn with_destroyed_inodes() -> (RealCluster, String) {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: takes much processor time"]
 fn stopped_clusters_can_be_repaired() {
     let (cluster, before) = with_destroyed_inodes();
     let fsck = |option: &str, nodes: usize, code: i32, text: &str| {

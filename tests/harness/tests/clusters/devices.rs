@@ -238,7 +238,7 @@ fn digest(path: &Path) -> String {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: takes much processor time"]
 fn disks_with_contents_are_refused_by_name() {
     let mut machines = Machines::new();
     let image = machines.image("image");

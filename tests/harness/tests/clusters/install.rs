@@ -64,7 +64,7 @@ fn package_scripts_obey_the_policy() {
 }
 
 #[test]
-#[ignore = "needs root and dpkg-dev"]
+#[ignore = "long: takes much processor time"]
 fn purge_spares_disks_and_live_state() {
     if !harness::sys::is_installed("dpkg-shlibdeps") && std::env::var_os("PULSAR_TEST_ALL").is_none() {
         return println!("not run, dpkg-dev is not installed");

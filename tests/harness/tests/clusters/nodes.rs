@@ -659,7 +659,7 @@ fn one_of_two_concurrent_renames_succeeds() {
 
 /// Deployments swap a link in this way.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: takes much processor time"]
 fn swapped_links_never_vanish() {
     let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
     let (here, there) = (cluster.mount(1), cluster.mount(2));

@@ -34,7 +34,7 @@ fn nodes_of_last_mirror(cluster: &RealCluster) -> Vec<usize> {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: takes much processor time"]
 fn creates_succeed_despite_a_lost_mirror() {
     const FILES: u8 = 20;
     let cluster = RealCluster::up(&FIVE);

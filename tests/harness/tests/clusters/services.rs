@@ -328,7 +328,7 @@ fn services_end_in_order_with_their_cluster() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: takes much processor time"]
 fn apply_changes_only_what_differs() {
     let cluster = RealCluster::up(&Options::default());
     let (dir, file) = (cluster.mount(1), cluster.dir().join("state/services.toml"));

@@ -89,7 +89,7 @@ fn sums_survive_deaths_lies_and_repetitions() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: takes much processor time"]
 fn a_nested_call_happens_once() {
     let cluster = with_network();
     ["a", "b --replicas 1"].iter().for_each(|options| add(&cluster, options));
@@ -149,7 +149,7 @@ fn random_members_stay_one() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: takes much processor time"]
 fn status_warns_of_clocks_and_long_logs() {
     let cluster = with_network();
     let script = "n=0; while read -r line; do n=$((n + 1)); echo $n $(date +%s); done";
