@@ -232,6 +232,7 @@ controller() {
 
 # interrupt COMMAND…: kills the controller's driver or machine when the task for this command reaches a step. A step is an `fsync`,
 # or a request to Kubernetes, which begins with two calls of `ioctl`. Each task has a thread, and strace counts for each thread.
+# Other threads copy a clone's files from its snapshot, and empty the trash. Their steps are the calls of `fchown` and `unlinkat`.
 interrupt() {
     local node pid tracer
     await 90 controller
@@ -255,19 +256,22 @@ clone() { interrupt claim new ReadWriteOnce 8Mi 'dataSource: {kind: PersistentVo
 deletion() { claim new ReadWriteOnce 8Mi; bound new; forget new interrupt; }
 
 interruptions() {
-    local victim work call step has_more_steps kills
+    local victim work call step has_more_steps kills before
+    local -A calls=([creation]='fsync ioctl' [clone]='fsync ioctl fchown' [deletion]='fsync ioctl unlinkat')
     claim source ReadWriteOnce 8Mi; bound source
     on 1 sh -ec 'cd "$(pulsar volume path default/source)"; seq 1000 >file; sync file'
     for victim in ${VICTIMS:-driver machine}; do
         for work in creation clone deletion; do
             kills=0
-            for call in fsync ioctl; do
-                step=1 has_more_steps=1
+            for call in ${calls[$work]}; do
+                step=1 has_more_steps=1 before=$kills
                 while [ "$has_more_steps" ]; do
                     $work
                     kills=$((kills + has_more_steps)) step=$((step + 1))
-                    [ $call = fsync ] || step=$((step + 1))
+                    [ $call != ioctl ] || step=$((step + 1))
                 done
+                # A call that the driver no longer makes would test nothing.
+                ((kills > before))
             done
             echo "$work: killed the $victim at $kills steps"
             ((kills >= 3))
