@@ -55,8 +55,8 @@ pub use revisions::{Rank, Revisions};
 pub use safeguards::Safeguards;
 pub use sites::{Lacks, ReplicaOptions, Role, RoleChanges, SiteCommand, Sites};
 pub use snapshots::{
-    Attempt, Cut, HAS_GAPS, Life, Origin, Replica, ReplicaFailure, Run, SLOTS, SNAPSHOTS_MAX, Schedule, Snapshot,
-    SnapshotCommand, Snapshots, Title,
+    Attempt, HAS_GAPS, Life, Origin, Replica, ReplicaFailure, Run, SLOTS, SNAPSHOTS_MAX, Schedule, Snapshot, SnapshotCommand,
+    SnapshotPoint, Snapshots, Title,
 };
 pub use steps::{Move, Sizing, Step};
 pub use tenancies::{Access, Standing, Tenancies, Tenancy, TenancyCommand, Term};
@@ -104,7 +104,7 @@ pub struct Config {
     /// The failure domains, and the moves in progress.
     #[serde(skip)]
     pub placement: Placement,
-    /// The growths, trims and clearings.
+    /// The growths, trims and zeroings.
     #[serde(skip)]
     pub revisions: Revisions,
     /// The snapshots of the file systems that have ever had one.

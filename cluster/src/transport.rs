@@ -12,7 +12,7 @@
 use crate::VecMap;
 use crate::gauge::Rates;
 use crate::ids::{Incarnation, NodeId};
-use crate::roll::Roll;
+use crate::member_list::MemberList;
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ pub enum Channel {
     Admin = 6,
     /// Notices of a change, which all nodes must acknowledge before it completes.
     Notice = 7,
-    /// Calls to the owners of seats, and their answers. It needs `Level::CALLS`.
+    /// Calls to the owners of resource groups, and their answers. It needs `Level::CALLS`.
     Call = 8,
     /// Small answers of disk servers that would wait behind large writes on `Mirror`. It needs `Level::SHARING`.
     Reply = 9,
@@ -147,8 +147,8 @@ pub trait Transport: Send + Sync + 'static {
     /// Sets the current incarnation of this daemon, and its peers. New sessions carry the incarnation, and sessions of older
     /// ones end. Called at the start and with every change of the configuration. A transport that gets its peers in another way
     /// needs only the incarnation.
-    fn configure(&self, incarnation: Incarnation, roll: &Roll) {
-        let _ = (incarnation, roll);
+    fn configure(&self, incarnation: Incarnation, member_list: &MemberList) {
+        let _ = (incarnation, member_list);
     }
 
     /// Sets the watcher, which is notified when a peer's process has exited. A transport that cannot detect that never calls it.

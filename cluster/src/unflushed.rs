@@ -11,7 +11,7 @@ use bytes::Bytes;
 use std::io;
 
 /// Whether an error means that there is no space at the moment.
-pub fn is_no_room(error: &io::Error) -> bool {
+pub fn is_no_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use cluster::shell::transport::{QuicOptions, QuicTransport, key_of};
-use cluster::{Channel, Incarnation, Message, NodeId, Peer, PeerAddr, Receiver, Roll, Transport, VecMap};
+use cluster::{Channel, Incarnation, MemberList, Message, NodeId, Peer, PeerAddr, Receiver, Transport, VecMap};
 use consensus::testing::certificates::identity;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -83,7 +83,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         nodes.push(node);
     }
     for n in &nodes {
-        n.configure(Incarnation(1), &Roll::from(peers.clone()));
+        n.configure(Incarnation(1), &MemberList::from(peers.clone()));
     }
     let (send, mut answers) = mpsc::unbounded_channel();
     nodes[0].register(Channel::Mirror, Arc::new(Client(send)));

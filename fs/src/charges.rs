@@ -68,8 +68,8 @@ impl Amount {
     }
 
     /// Whether a change adds more than some room. A reduction always fits.
-    pub(crate) fn exceeds(self, room: Amount) -> bool {
-        self.blocks > room.blocks.max(0) || self.files > room.files.max(0)
+    pub(crate) fn exceeds(self, free_space: Amount) -> bool {
+        self.blocks > free_space.blocks.max(0) || self.files > free_space.files.max(0)
     }
 }
 

@@ -12,19 +12,19 @@
 
 mod count;
 mod forget;
-mod ledger;
 mod projects;
+mod quota_file;
 mod shares;
 
 pub use crate::charges::{Amount, Demand, Who};
 pub use crate::store::shares::Recall;
-pub use ledger::{Account, Limit, Project};
+pub use quota_file::{Account, Limit, Project};
 
 use crate::error::Result;
 use crate::ops::{FileSystem, StatFs};
 use crate::store::inode::Ino;
 use cluster::BoxFuture;
-use ledger::Ledger;
+use quota_file::Ledger;
 use sld::Mode;
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ const STAT_TIME_MAX: Duration = Duration::from_secs(2);
 impl FileSystem {
     /// Whether the file system counts the use of its accounts.
     pub fn has_quotas(&self) -> bool {
-        self.disk().snapshots().ledger.is_some()
+        self.disk().snapshots().quota_file.is_some()
     }
 
     /// All accounts, each with the limit that applies to it. The recent changes of other nodes are missing, unless the caller has
@@ -44,10 +44,10 @@ impl FileSystem {
             if !self.has_quotas() {
                 return Ok(Vec::new());
             }
-            let ledger = Ledger::open(self, Mode::Shared).await?;
-            let mut all = ledger.accounts().await?;
+            let quota_file = Ledger::open(self, Mode::Shared).await?;
+            let mut all = quota_file.accounts().await?;
             for (who, account) in &mut all {
-                account.limit = Some(ledger.limit_of(*who, account).await?);
+                account.limit = Some(quota_file.limit_of(*who, account).await?);
                 account.used = account.used + self.shares.unsettled(*who);
             }
             Ok(all)
@@ -61,11 +61,11 @@ impl FileSystem {
         change: &'a (dyn Fn(Limit) -> Option<Limit> + Sync),
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
-            let account = ledger.account(who).await?;
-            let limit = change(ledger.limit_of(who, &account).await?);
-            ledger.set(who, &Account { limit, ..account }).await?;
-            ledger.save().await
+            let mut quota_file = Ledger::open(self, Mode::Exclusive).await?;
+            let account = quota_file.account(who).await?;
+            let limit = change(quota_file.limit_of(who, &account).await?);
+            quota_file.set(who, &Account { limit, ..account }).await?;
+            quota_file.save().await
         })
     }
 
@@ -83,17 +83,17 @@ impl FileSystem {
 
     async fn within_quotas(&self, ino: Ino, mut stat: StatFs) -> Result<StatFs> {
         let project = self.for_look_up().inode(ino).await?.project;
-        let ledger = Ledger::open(self, Mode::Shared).await?;
+        let quota_file = Ledger::open(self, Mode::Shared).await?;
         let mut tightest = [u64::MAX; 2];
-        for (who, account) in ledger.chain(project).await? {
+        for (who, account) in quota_file.chain(project).await? {
             let (limit, used) = (account.limit.unwrap_or_default(), account.used + self.shares.unsettled(who));
-            let room = |limit: u64, used: i64| limit.saturating_sub(used.max(0) as u64);
-            if let Some(blocks) = limit.blocks.filter(|limit| room(*limit, used.blocks) < tightest[0]) {
-                tightest[0] = room(blocks, used.blocks);
+            let free_space = |limit: u64, used: i64| limit.saturating_sub(used.max(0) as u64);
+            if let Some(blocks) = limit.blocks.filter(|limit| free_space(*limit, used.blocks) < tightest[0]) {
+                tightest[0] = free_space(blocks, used.blocks);
                 (stat.blocks, stat.free, stat.available) = (blocks, tightest[0], stat.available.min(tightest[0]));
             }
-            if let Some(files) = limit.files.filter(|limit| room(*limit, used.files) < tightest[1]) {
-                tightest[1] = room(files, used.files);
+            if let Some(files) = limit.files.filter(|limit| free_space(*limit, used.files) < tightest[1]) {
+                tightest[1] = free_space(files, used.files);
                 // `df` shows the difference of these two as used.
                 stat.files_free = stat.files_free.min(tightest[1]);
                 stat.files = files - tightest[1] + stat.files_free;

@@ -16,7 +16,7 @@ use crate::store::history::{Found, History};
 use crate::store::inode::{Age, Ino};
 use crate::store::transaction::{Source, read_each};
 use crate::upkeep::frozen::{BlockSource, Frozen};
-use cluster::config::{Cut, Snapshot};
+use cluster::config::{Snapshot, SnapshotPoint};
 use cluster::{BlockNo, BoxFuture, MirrorId};
 use sld::{Block, BlockRead, Disk, DiskError, FlushTarget, Kind, Mode, ObjectId, Tag};
 use std::collections::BTreeMap;
@@ -65,7 +65,7 @@ pub(crate) async fn preloaded(disk: Arc<dyn Disk>, inodes: &[Ino]) -> Frozen {
 /// The blocks of a disk as one snapshot sees them.
 pub struct AsOf {
     disk: Arc<dyn Disk>,
-    number: Cut,
+    number: SnapshotPoint,
     counter: u64,
 }
 

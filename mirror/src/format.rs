@@ -167,8 +167,8 @@ impl Geometry {
     pub fn for_disk(blocks: u64) -> Option<Geometry> {
         let log_blocks = (blocks / 16).clamp(LOG_BLOCKS_MIN, LOG_BLOCKS_MAX);
         // The configuration takes its room from the log. So a new disk can replace an older one of the same size.
-        let room = (log_blocks - LOG_BLOCKS_MIN) / 32;
-        Self::with_log(blocks, LOG_START + room, log_blocks - room, DATA_BLOCKS_MAX)
+        let free_space = (log_blocks - LOG_BLOCKS_MIN) / 32;
+        Self::with_log(blocks, LOG_START + free_space, log_blocks - free_space, DATA_BLOCKS_MAX)
     }
 
     /// Returns the areas of a disk with a log of the given size; `None` if they do not fit.

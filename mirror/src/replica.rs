@@ -850,8 +850,8 @@ impl DiskCore {
 
     /// Whether all block addresses in a record are on this disk.
     pub(crate) fn fits(&self, record: &Record) -> bool {
-        let room = u32::try_from(self.geometry.data_blocks.saturating_sub(record.base)).unwrap_or(u32::MAX);
-        record.slots.iter().all(|s| s.slot.fits(room))
+        let free_space = u32::try_from(self.geometry.data_blocks.saturating_sub(record.base)).unwrap_or(u32::MAX);
+        record.slots.iter().all(|s| s.slot.fits(free_space))
     }
 
     /// Replaces the bytes of a tag in memory.

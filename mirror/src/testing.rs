@@ -5,7 +5,7 @@
 
 use crate::api::BlockDevice;
 use bytes::{Bytes, BytesMut};
-use cluster::testing::{Gate, Rng};
+use cluster::testing::{PowerSwitch, Rng};
 use cluster::{BLOCK_SIZE, BoxFuture, watch};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,12 +27,12 @@ pub struct DiskOptions {
     /// Duration of a flush, in microseconds.
     pub flush_us: Range<u64>,
     /// Decides which writes and flushes happen at all. Each is one event.
-    pub gate: Gate,
+    pub power_switch: PowerSwitch,
 }
 
 impl Default for DiskOptions {
     fn default() -> Self {
-        DiskOptions { read_us: 20..150, write_us: 20..150, flush_us: 100..1_000, gate: Gate::default() }
+        DiskOptions { read_us: 20..150, write_us: 20..150, flush_us: 100..1_000, power_switch: PowerSwitch::default() }
     }
 }
 
@@ -337,8 +337,8 @@ impl SimDisk {
 
     /// Never returns if the gate stops the call.
     async fn pass(&self) {
-        let gate = self.shared.state.lock().options.gate.clone();
-        if !gate.pass() {
+        let power_switch = self.shared.state.lock().options.power_switch.clone();
+        if !power_switch.pass() {
             std::future::pending::<()>().await;
         }
     }

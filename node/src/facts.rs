@@ -66,7 +66,7 @@ impl Node {
             Question::Holders(objects) => HoldersReply { holders: self.holders(&objects) }.seal(),
             Question::Services(_) => ServicesReply::default().seal(),
             Question::Target(_) => crate::questions::TargetReply::default().seal(),
-            Question::Cut(_) => CutReply::default().seal(),
+            Question::SnapshotPoint(_) => CutReply::default().seal(),
             Question::DeadDirectories(id) => {
                 let fs = self.open.lock().get(&id).and_then(|fs| fs.get().cloned());
                 let mut dead = fs.map(|fs| fs.dead_directories()).unwrap_or_default();

@@ -23,7 +23,7 @@ impl Outlook {
         if is_outdated && let Ok(turn) = self.turn.clone().try_lock_owned() {
             let (this, config) = (self.clone(), config.clone());
             let job = move || {
-                let (_turn, nodes) = (turn, planner::unhealable(&config));
+                let (_exclusive, nodes) = (turn, planner::unhealable(&config));
                 *this.known.lock() = Some((config, nodes));
             };
             let _ = tokio::time::timeout(PATIENCE, host.compute(Box::new(job))).await;

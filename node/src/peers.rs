@@ -93,7 +93,7 @@ impl Peers {
                 let (permit, answer) = (permits.clone().try_acquire_owned().ok()?, answer(question.clone()));
                 (permit, Box::pin(async { TargetReply { target: answer.await }.seal() }))
             }
-            Question::Cut(step) => {
+            Question::SnapshotPoint(step) => {
                 let ((take, permits), step) = (self.steps.clone(), *step);
                 let reply = async move { if let Some(reply) = take(step) { reply.await } else { CutReply::default() } };
                 (permits.try_acquire_owned().ok()?, Box::pin(async { reply.await.seal() }))

@@ -55,7 +55,7 @@ replies! {
     UsedReply(about: UsedAfter) => UsedAfter(about),
     HoldersReply(about: Vec<sld::ObjectId>) => Holders(about),
     ServicesReply(about: Value) => Services(about),
-    CutReply(about: CutStep) => Cut(about),
+    CutReply(about: CutStep) => SnapshotPoint(about),
     TargetReply(about: Value) => Target(about),
     DeadReply(about: FsId) => DeadDirectories(about),
 }
@@ -87,7 +87,8 @@ pub(crate) enum Question {
     /// Pass this to the services, and reply when they have answered.
     Services(Value),
     /// Take this step for a snapshot, and reply after it.
-    Cut(CutStep),
+    #[serde(rename = "cut")]
+    SnapshotPoint(CutStep),
     /// Let the daemon try the target of a replication, and reply after that. It needs [`Level::HOLDS`].
     Target(Value),
     /// List the removed directories that this node's kernel still holds.

@@ -189,7 +189,7 @@ impl Node {
         let _turn = Task::Quotas.turn(id, fs, progress).await?;
         match order {
             QuotaOrder::Set { subject, bytes, files } => {
-                if self.config().snapshots_of(id).ledger.is_none() {
+                if self.config().snapshots_of(id).quota_file.is_none() {
                     require_room_to_count(fs).await?;
                     self.cut_for_count(id, Some(fs.make_ledger().await.context(what)?)).await?;
                 }

@@ -18,8 +18,8 @@ use crate::questions::{CutReply, CutStep};
 use crate::report::answer::Answer;
 use crate::report::status::node_name;
 use cluster::config::{
-    Attempt, Command, Config, Cut, Expiry, Level, MemberState, Origin, PoolCommand, RetentionCommand, Snapshot, SnapshotCommand,
-    Title,
+    Attempt, Command, Config, Expiry, Level, MemberState, Origin, PoolCommand, RetentionCommand, Snapshot, SnapshotCommand,
+    SnapshotPoint, Title,
 };
 use cluster::{BoxFuture, FsId, Layer, NodeId, VecSet, View};
 use fs::upkeep::check::Progress;
@@ -72,7 +72,7 @@ impl Task {
 struct Wanted {
     title: Title,
     /// The ledger, if the cut switches the quotas on.
-    ledger: Option<Ino>,
+    quota_file: Option<Ino>,
     expiry: Option<Expiry>,
 }
 
@@ -145,18 +145,18 @@ impl Node {
         // A typing error must not switch the feature on.
         self.config().admit_snapshot(id, &title, expiry).map_err(Failure::new)?;
         self.require(Level::SNAPSHOTS).await?;
-        self.cut(id, Wanted { title, ledger: None, expiry }).await
+        self.make_snapshot(id, Wanted { title, quota_file: None, expiry }).await
     }
 
     /// Makes a snapshot that only this daemon sees, for a count. It switches a new ledger on.
-    pub(crate) async fn cut_for_count(self: &Arc<Self>, fs: FsId, ledger: Option<Ino>) -> Outcome<Snapshot> {
+    pub(crate) async fn cut_for_count(self: &Arc<Self>, fs: FsId, quota_file: Option<Ino>) -> Outcome<Snapshot> {
         let origin = Origin::Count(self.config().life_of(self.cluster.local()));
         let title = Title { uuid: self.host.random(), origin, ..Title::default() };
-        self.cut(fs, Wanted { title, ledger, expiry: None }).await
+        self.make_snapshot(fs, Wanted { title, quota_file, expiry: None }).await
     }
 
     /// A caller that leaves must not keep the writers waiting, so the attempts run in a task of their own.
-    async fn cut(self: &Arc<Self>, fs: FsId, wanted: Wanted) -> Outcome<Snapshot> {
+    async fn make_snapshot(self: &Arc<Self>, fs: FsId, wanted: Wanted) -> Outcome<Snapshot> {
         let (node, (sender, receiver)) = (self.clone(), tokio::sync::oneshot::channel());
         self.spawn(async move {
             let made = node.try_cuts(fs, &wanted, &|| !sender.is_closed()).await;
@@ -219,11 +219,12 @@ impl Node {
         let attempt = config.attempt(fs);
         let taken = async {
             let counter = self.step(&config, CutStep::Hold(fs, attempt), HOLD_MAX).await?;
-            let (title, ledger) = (Title { taken: self.wall_seconds(), ..wanted.title.clone() }, wanted.ledger.map(|ino| ino.0));
+            let (title, quota_file) =
+                (Title { taken: self.wall_seconds(), ..wanted.title.clone() }, wanted.quota_file.map(|ino| ino.0));
             if config.level < Level::HOLDS {
-                return self.change_snapshots(fs, SnapshotCommand::Take { attempt, counter, title, ledger }).await;
+                return self.change_snapshots(fs, SnapshotCommand::Take { attempt, counter, title, quota_file }).await;
             }
-            self.change_retention(fs, RetentionCommand::Take { attempt, counter, title, ledger, expiry: wanted.expiry }).await
+            self.change_retention(fs, RetentionCommand::Take { attempt, counter, title, quota_file, expiry: wanted.expiry }).await
         };
         let taken = taken.await;
         if taken.is_err() {
@@ -286,7 +287,7 @@ impl Node {
     }
 
     /// Deletes those of these snapshots that nobody holds. The upkeep frees their blocks.
-    pub async fn delete_snapshots(&self, fs: FsId, mut numbers: VecSet<Cut>) -> Outcome<()> {
+    pub async fn delete_snapshots(&self, fs: FsId, mut numbers: VecSet<SnapshotPoint>) -> Outcome<()> {
         // The caller may have dropped a guard just now.
         self.record_holds(fs).await;
         let config = self.config();

@@ -102,7 +102,7 @@ pub(crate) struct Calls {
     caller: OnceLock<Caller>,
     state: Mutex<State>,
     inboxes: Mutex<BTreeMap<Name, (Term, mpsc::UnboundedSender<Incoming>)>>,
-    room: Arc<Semaphore>,
+    free_space: Arc<Semaphore>,
     post: Post,
 }
 
@@ -123,13 +123,13 @@ impl Line {
 
 impl Calls {
     pub(crate) fn new(node: Arc<Node>) -> Arc<Calls> {
-        let room = Arc::new(Semaphore::new(WAITING_BYTES.0));
+        let free_space = Arc::new(Semaphore::new(WAITING_BYTES.0));
         let calls = Arc::new(Calls {
             node,
             caller: OnceLock::new(),
             state: Mutex::default(),
             inboxes: Mutex::default(),
-            room,
+            free_space,
             post: Post::default(),
         });
         post::listen(&calls);
@@ -162,7 +162,7 @@ impl Calls {
     pub(crate) async fn call(self: &Arc<Self>, seat: &Name, born: Edition, body: Bytes, patience: Duration) -> Option<Bytes> {
         let ((done, answer), now) = (oneshot::channel(), Instant::now());
         let owner = || Some(self.state.lock().lines.get(seat)?.route.owner?.0);
-        while owner().is_some_and(|node| !self.has_room(node)) && now.elapsed() < patience {
+        while owner().is_some_and(|node| !self.has_space(node)) && now.elapsed() < patience {
             sleep(ROOM_AGAIN).await;
         }
         let notes = {
@@ -207,8 +207,8 @@ impl Calls {
     }
 
     /// Whether further notes would reach a node. A lost one costs its caller seconds.
-    pub(crate) fn has_room(&self, to: NodeId) -> bool {
-        self.post.has_room(to)
+    pub(crate) fn has_space(&self, to: NodeId) -> bool {
+        self.post.has_space(to)
     }
 
     pub(crate) fn answer(self: &Arc<Self>, call: &Incoming, body: Bytes) {
@@ -223,7 +223,7 @@ impl Calls {
         match note {
             Note::Call { seat, term, ticket, body } => {
                 let bytes = u32::try_from(body.len() + WAITING_BYTES.1).unwrap_or(u32::MAX);
-                let Ok(_room) = self.room.clone().try_acquire_many_owned(bytes) else { return };
+                let Ok(_room) = self.free_space.clone().try_acquire_many_owned(bytes) else { return };
                 let call = Incoming { ticket, body, term, _room };
                 let is_taken =
                     self.inboxes.lock().get(&seat).is_some_and(|(own, inbox)| *own == term && inbox.send(call).is_ok());

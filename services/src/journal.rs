@@ -290,7 +290,7 @@ impl Journal<'_> {
     }
 
     /// The space that is certain.
-    pub(crate) fn room(&self) -> u64 {
+    pub(crate) fn free_space(&self) -> u64 {
         self.volume.reserved.saturating_sub(self.volume.end)
     }
 

@@ -603,7 +603,7 @@ pub trait Disk: Any + Send + Sync {
     }
 
     /// Whether so many blocks are available. If they are not, it recalls the other nodes' frees while the free space grows.
-    fn has_room(&self, blocks: u64) -> BoxFuture<'_, Result<bool, DiskError>> {
+    fn has_space(&self, blocks: u64) -> BoxFuture<'_, Result<bool, DiskError>> {
         Box::pin(async move { Ok(blocks <= self.usage().await?.available()) })
     }
 

@@ -228,7 +228,7 @@ impl MemoryDisk {
     }
 
     /// Takes a snapshot.
-    pub fn cut(&self, title: Title) -> cluster::config::Cut {
+    pub fn take_snapshot(&self, title: Title) -> cluster::config::SnapshotPoint {
         self.change_snapshots(|all| all.add(all.made.next().0.into(), title))
     }
 

@@ -103,11 +103,11 @@ pub enum PoolCommand {
 }
 
 /// The number of regions that fit if each needs `copies` different nodes.
-pub(crate) fn capacity(room: &VecMap<NodeId, u64>, copies: usize) -> u64 {
-    let mut room: Vec<u64> = room.values().copied().collect();
-    room.sort_unstable_by_key(|regions| Reverse(*regions));
+pub(crate) fn capacity(free_space: &VecMap<NodeId, u64>, copies: usize) -> u64 {
+    let mut free_space: Vec<u64> = free_space.values().copied().collect();
+    free_space.sort_unstable_by_key(|regions| Reverse(*regions));
     // Each of the largest nodes holds at most one copy, so the others must hold the rest.
-    (0..copies).map(|largest| room.iter().skip(largest).sum::<u64>() / (copies - largest) as u64).min().unwrap_or(0)
+    (0..copies).map(|largest| free_space.iter().skip(largest).sum::<u64>() / (copies - largest) as u64).min().unwrap_or(0)
 }
 
 impl Config {

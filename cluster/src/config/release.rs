@@ -44,13 +44,13 @@ impl Config {
         mirrors.iter().filter_map(|id| self.mirrors.get(id)).map(|mirror| u64::from(mirror.blocks)).sum()
     }
 
-    /// Whether any node is clearing the area of a former copy.
-    pub(crate) fn is_clearing(&self) -> bool {
+    /// Whether any node is zeroing the area of a former copy.
+    pub(crate) fn is_zeroing(&self) -> bool {
         self.disks.iter().any(|(id, disk)| self.serves(*id) && !disk.waste.is_empty())
     }
 
     /// The end of a message about a lack of space, if more space will soon be free.
-    pub(crate) fn clearing_advice(&self) -> String {
+    pub(crate) fn zeroing_advice(&self) -> String {
         let areas = self.disks.iter().filter(|(id, _)| self.serves(**id)).flat_map(|(_, disk)| &disk.waste);
         match areas.map(|area| u64::from(area.blocks) / 256).sum::<u64>() {
             0 => String::new(),

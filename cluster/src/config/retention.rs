@@ -8,7 +8,7 @@
 //! Excludes: choosing the snapshots to delete, and reading the clock (`node`).
 
 use super::snapshots::NO_SLOT;
-use super::{Applied, Attempt, Config, Cut, Level, Life, Origin, SNAPSHOTS_MAX, Schedule, Snapshot, TimeOfDay, Title};
+use super::{Applied, Attempt, Config, Level, Life, Origin, SNAPSHOTS_MAX, Schedule, Snapshot, SnapshotPoint, TimeOfDay, Title};
 use super::{check_name, refuse};
 use crate::ids::FsId;
 use crate::{VecMap, VecSet};
@@ -53,11 +53,11 @@ pub struct Retention {
     /// The time at which the schedule's days begin, unless that is midnight in UTC.
     pub at: Option<TimeOfDay>,
     /// The holds of administrators, each with its tag.
-    pub tags: VecSet<(Cut, String)>,
+    pub tags: VecSet<(SnapshotPoint, String)>,
     /// The holds of daemons.
-    pub work: VecMap<Life, VecSet<(Cut, Work)>>,
+    pub work: VecMap<Life, VecSet<(SnapshotPoint, Work)>>,
     /// The snapshots that expire.
-    pub expiries: VecMap<Cut, Expiry>,
+    pub expiries: VecMap<SnapshotPoint, Expiry>,
     /// Whether the sweep has yet to free a snapshot that an administrator has deleted.
     pub owes_space: bool,
 }
@@ -73,44 +73,45 @@ pub enum RetentionCommand {
         counter: u64,
         /// The snapshot's name and maker.
         title: Title,
-        /// The ledger, if this cut switches the quotas on.
-        ledger: Option<u64>,
+        /// The quota file, if this snapshot point switches the quotas on.
+        #[serde(rename = "ledger")]
+        quota_file: Option<u64>,
         /// The snapshot's end, if it has one.
         expiry: Option<Expiry>,
     },
     /// Deletes snapshots for an administrator. Refused if one of them has a tag.
-    Delete(VecSet<Cut>),
+    Delete(VecSet<SnapshotPoint>),
     /// Deletes those of these snapshots that nobody holds.
-    Thin(VecSet<Cut>),
+    Thin(VecSet<SnapshotPoint>),
     /// Sets the schedule, and ends its pause. The time of day stays unless the command has one.
     Schedule(Schedule, Option<TimeOfDay>),
     /// Switches the schedule off, and keeps its numbers.
     Pause,
     /// Holds snapshots under a tag.
-    Hold(VecSet<Cut>, String),
+    Hold(VecSet<SnapshotPoint>, String),
     /// Ends those holds.
-    Release(VecSet<Cut>, String),
+    Release(VecSet<SnapshotPoint>, String),
     /// Replaces the holds of a daemon.
-    Work(Life, VecSet<(Cut, Work)>),
+    Work(Life, VecSet<(SnapshotPoint, Work)>),
     /// Gives a date to those of these snapshots that wait for one.
-    Expire(VecSet<Cut>, u64),
+    Expire(VecSet<SnapshotPoint>, u64),
 }
 
 impl Retention {
     /// The tags under which administrators hold a snapshot.
-    pub fn tags_of(&self, number: Cut) -> impl Iterator<Item = &str> {
+    pub fn tags_of(&self, number: SnapshotPoint) -> impl Iterator<Item = &str> {
         self.tags.iter().filter(move |(held, _)| *held == number).map(|(_, tag)| tag.as_str())
     }
 
     /// The daemons that hold a snapshot, each with its work.
-    pub fn work_on(&self, number: Cut) -> impl Iterator<Item = (Life, Work)> {
+    pub fn work_on(&self, number: SnapshotPoint) -> impl Iterator<Item = (Life, Work)> {
         let all = self.work.iter().flat_map(|(life, holds)| holds.iter().map(|(held, work)| (*held, *life, *work)));
         all.filter(move |(held, ..)| *held == number).map(|(_, life, work)| (life, work))
     }
 
     /// Whether an administrator or a daemon holds a snapshot.
     #[must_use]
-    pub fn holds(&self, number: Cut) -> bool {
+    pub fn holds(&self, number: SnapshotPoint) -> bool {
         self.tags_of(number).next().is_some() || self.work_on(number).next().is_some()
     }
 }
@@ -170,11 +171,11 @@ impl Config {
         }
         let (all, own) = (self.snapshots.entry(fs).or_default(), self.retention.entry(fs).or_default());
         match command {
-            RetentionCommand::Take { counter, title, ledger, expiry, .. } => {
+            RetentionCommand::Take { counter, title, quota_file, expiry, .. } => {
                 let slot = all.free_slot().filter(|_| !title.origin.is_passing()).unwrap_or(NO_SLOT);
                 let number = all.add_in(slot, *counter, title.clone());
                 own.expiries.extend(expiry.map(|expiry| (number, expiry)));
-                (all.attempts, all.ledger) = (all.attempts + 1, all.ledger.or(*ledger));
+                (all.attempts, all.quota_file) = (all.attempts + 1, all.quota_file.or(*quota_file));
             }
             RetentionCommand::Delete(numbers) => {
                 if numbers.iter().any(|number| own.tags_of(*number).next().is_some()) {
@@ -183,7 +184,9 @@ impl Config {
                 all.delete(numbers);
                 own.owes_space = true;
             }
-            RetentionCommand::Thin(numbers) => all.delete(&numbers.iter().copied().filter(|cut| !own.holds(*cut)).collect()),
+            RetentionCommand::Thin(numbers) => {
+                all.delete(&numbers.iter().copied().filter(|snapshot_point| !own.holds(*snapshot_point)).collect())
+            }
             RetentionCommand::Schedule(schedule, at) => {
                 (all.schedule, own.paused) = (Some(*schedule), None);
                 own.at = at.clone().or(own.at.take()).filter(|at| *at != TimeOfDay::default());
@@ -203,7 +206,10 @@ impl Config {
             RetentionCommand::Release(numbers, tag) => own.tags.retain(|(held, own)| own != tag || !numbers.contains(held)),
             RetentionCommand::Work(life, holds) => _ = own.work.insert(*life, holds.clone()),
             RetentionCommand::Expire(numbers, date) => {
-                let waiting = own.expiries.iter_mut().filter(|(cut, end)| numbers.contains(cut) && **end == Expiry::AfterNext);
+                let waiting = own
+                    .expiries
+                    .iter_mut()
+                    .filter(|(snapshot_point, end)| numbers.contains(snapshot_point) && **end == Expiry::AfterNext);
                 waiting.for_each(|(_, end)| *end = Expiry::At(*date));
             }
         }
@@ -214,7 +220,7 @@ impl Config {
     /// Forgets the snapshots that are gone.
     pub(super) fn tidy_retention(&mut self, fs: FsId) {
         let Some((all, own)) = self.snapshots.get(&fs).zip(self.retention.get_mut(&fs)) else { return };
-        let exists = |number: &Cut| all.numbered(*number).is_some();
+        let exists = |number: &SnapshotPoint| all.numbered(*number).is_some();
         own.tags.retain(|(number, _)| exists(number));
         own.expiries.retain(|number, _| exists(number));
         own.work.values_mut().for_each(|holds| holds.retain(|(number, _)| exists(number)));
@@ -243,7 +249,7 @@ mod tests {
     fn take(config: &mut Config, origin: &Origin, expiry: Option<Expiry>) -> bool {
         let attempt = config.attempt(FS);
         let title = Title { name: format!("s{}", attempt.number), origin: origin.clone(), ..Title::default() };
-        config.change_retention(FS, &RetentionCommand::Take { attempt, counter: 1, title, ledger: None, expiry }).is_ok()
+        config.change_retention(FS, &RetentionCommand::Take { attempt, counter: 1, title, quota_file: None, expiry }).is_ok()
     }
 
     fn left(config: &Config) -> Vec<u32> {
@@ -252,10 +258,10 @@ mod tests {
 
     #[test]
     fn holds_spare_their_snapshots() {
-        let (mut config, all) = (config(), || VecSet::from([1, 2, 3].map(Cut)));
+        let (mut config, all) = (config(), || VecSet::from([1, 2, 3].map(SnapshotPoint)));
         assert!((0..3).all(|_| take(&mut config, &Origin::Schedule, None)));
-        assert!(change(&mut config, Hold([Cut(1)].into(), "audit".into())));
-        assert!(change(&mut config, RetentionCommand::Work(Life::default(), [(Cut(2), Work::Mount)].into())));
+        assert!(change(&mut config, Hold([SnapshotPoint(1)].into(), "audit".into())));
+        assert!(change(&mut config, RetentionCommand::Work(Life::default(), [(SnapshotPoint(2), Work::Mount)].into())));
         assert!(change(&mut config, Thin(all())) && !config.retention_of(FS).owes_space);
         assert!(change(&mut config, Release(all(), "other".into())) && !change(&mut config, Delete(all())));
         assert!(!change(&mut config, Hold(all(), "late".into())));
@@ -277,7 +283,7 @@ mod tests {
         ];
         let taken = makers.map(|(origin, expiry)| (0..).take_while(|_| take(&mut config, &origin, expiry)).count());
         assert_eq!(taken, [250, 32, 48, 254]);
-        let slots = config.snapshots_of(FS).shelved().map(|snapshot| snapshot.slot);
+        let slots = config.snapshots_of(FS).with_slots().map(|snapshot| snapshot.slot);
         assert!(slots.eq(super::super::SLOTS));
     }
 
@@ -287,7 +293,7 @@ mod tests {
         assert!([None, Some(Expiry::At(5)), Some(Expiry::AfterNext)].iter().all(|end| take(&mut config, &Origin::Manual, *end)));
         let dates = |config: &Config| Vec::from_iter(config.snapshots_of(FS).all.iter().map(|own| config.expiry_of(FS, own)));
         assert_eq!(dates(&config), [None, Some(5), None]);
-        assert!(change(&mut config, Expire([1, 2, 3].map(Cut).into(), 9)));
+        assert!(change(&mut config, Expire([1, 2, 3].map(SnapshotPoint).into(), 9)));
         assert_eq!(dates(&config), [None, Some(5), Some(9)]);
     }
 

@@ -25,7 +25,7 @@ pub struct Rank {
     revision: Revision,
     level: Level,
     formatted: u32,
-    /// The number of cuts and deletions in all file systems.
+    /// The number of snapshot points and deletions in all file systems.
     snapshots: u64,
 }
 

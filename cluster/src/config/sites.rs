@@ -6,7 +6,7 @@
 //!
 //! Excludes: the orders and the runs of the replications (`snapshots`), and who is a receiver (`daemon`).
 
-use super::{Applied, Config, Cut, Level, Origin, Replica, Snapshot, SnapshotCommand, Snapshots, TimeOfDay, refuse};
+use super::{Applied, Config, Level, Origin, Replica, Snapshot, SnapshotCommand, SnapshotPoint, Snapshots, TimeOfDay, refuse};
 use crate::VecMap;
 use crate::ids::FsId;
 use serde::{Deserialize, Serialize};
@@ -73,7 +73,7 @@ pub struct Sites {
     /// The changes of that role.
     pub changes: RoleChanges,
     /// The last snapshot before the last change.
-    pub since: Cut,
+    pub since: SnapshotPoint,
     /// The options of its replications, by their targets.
     pub options: VecMap<String, ReplicaOptions>,
     /// The counts of the files that these targets lack.
@@ -94,7 +94,7 @@ pub enum SiteCommand {
     /// This target has reported what it lacks.
     Lacks(String, Lacks),
     /// Hands a received snapshot to the schedule, under a new name.
-    Keep(Cut, String),
+    Keep(SnapshotPoint, String),
 }
 
 impl Sites {
@@ -221,13 +221,13 @@ mod tests {
     #[test]
     fn only_later_snapshots_lead_back() {
         let mut config = config();
-        let cut =
+        let snapshot_point =
             |config: &mut Config, origin| config.snapshots.entry(FS).or_default().add(0, Title { origin, ..Title::default() });
-        let received = cut(&mut config, Origin::Received { dir: "/".into(), is_replica: true });
+        let received = snapshot_point(&mut config, Origin::Received { dir: "/".into(), is_replica: true });
         let replica = change(&mut config, &SiteCommand::Demote(RoleChanges(0)));
         assert_eq!(replica.last_whole().map(|whole| whole.number), Some(received));
         assert_eq!(change(&mut config, &SiteCommand::Promote).last_whole(), None);
-        let sent = cut(&mut config, Origin::Replication("a1".into()));
+        let sent = snapshot_point(&mut config, Origin::Replication("a1".into()));
         let order = SiteCommand::Replicate("a1".into(), Box::default());
         assert_eq!(change(&mut config, &order).ways_back().count(), 0);
         config.change_snapshots(FS, &SnapshotCommand::Replicate("a1".into(), None)).unwrap();

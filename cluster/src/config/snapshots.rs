@@ -2,10 +2,10 @@
 //!
 //! Invariants:
 //! - Numbers and counters of snapshots ascend, and no number returns.
-//! - An attempt at a cut ends once, with or without a snapshot. A new epoch ends it too.
+//! - An attempt at a snapshot point ends once, with or without a snapshot. A new epoch ends it too.
 //! - Each deletion stays in `unswept` until a sweep that began after it has ended.
 //!
-//! Excludes: the gate that stops the writers for a cut (`sld`), and the blocks that a snapshot keeps (`fs`).
+//! Excludes: the commit barrier that stops the writers for a snapshot point (`sld`), and the blocks that a snapshot keeps (`fs`).
 
 use super::{Applied, Config, Level, NAME_BYTES_MAX, refuse};
 use crate::ids::{Epoch, FsId, Incarnation, NodeId};
@@ -26,15 +26,15 @@ pub const HAS_GAPS: &str = "the copy lacks files that the target has refused; on
 /// These words lead from [`HAS_GAPS`] to a further failure.
 const BESIDES: &str = "; besides, ";
 
-/// The number of a snapshot within its file system, or a count of cuts. The first snapshot has the number 1.
+/// The number of a snapshot within its file system, or a count of snapshot points. The first snapshot has the number 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Cut(pub u32);
+pub struct SnapshotPoint(pub u32);
 
-impl Cut {
-    /// The cut after this one.
+impl SnapshotPoint {
+    /// The snapshot point after this one.
     #[must_use]
-    pub fn next(self) -> Cut {
-        Cut(self.0.saturating_add(1))
+    pub fn next(self) -> SnapshotPoint {
+        SnapshotPoint(self.0.saturating_add(1))
     }
 }
 
@@ -42,7 +42,7 @@ impl Cut {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Life(pub NodeId, pub Incarnation);
 
-/// One attempt at a cut.
+/// One attempt at a snapshot point.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Attempt {
     /// The epoch in which it runs.
@@ -87,7 +87,7 @@ pub struct Title {
     pub name: String,
     /// Its identity. A copy at another site has the same one.
     pub uuid: [u8; 16],
-    /// The time of the cut, in seconds since 1970.
+    /// The time of the snapshot point, in seconds since 1970.
     pub taken: u64,
     /// Its maker.
     pub origin: Origin,
@@ -97,7 +97,7 @@ pub struct Title {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
     /// Its number.
-    pub number: Cut,
+    pub number: SnapshotPoint,
     /// It sees the versions of blocks up to this counter.
     pub counter: u64,
     /// One of [`SLOTS`], unless `.snapshots` omits it.
@@ -187,11 +187,12 @@ pub struct Run {
 pub struct Snapshots {
     /// The number of attempts that have ended.
     pub attempts: u64,
-    /// The number of cuts, deletions, and changes of the role or the tenancies. A commit must have been prepared for the current one.
+    /// The number of snapshot points, deletions, and changes of the role or the tenancies. A commit must have been prepared for
+    /// the current one.
     pub revision: u64,
-    /// The number of cuts.
-    pub made: Cut,
-    /// The slot of the last cut. The slots take turns, because a kernel may remember the inodes of a deleted snapshot.
+    /// The number of snapshot points.
+    pub made: SnapshotPoint,
+    /// The slot of the last snapshot point. The slots take turns, because a kernel may remember the inodes of a deleted snapshot.
     pub last_slot: u8,
     /// The snapshots, oldest first.
     pub all: Vec<Snapshot>,
@@ -204,7 +205,8 @@ pub struct Snapshots {
     /// The copies at other sites, by their targets.
     pub replicas: VecMap<String, Replica>,
     /// The inode with the accounts of the quotas, once there are any.
-    pub ledger: Option<u64>,
+    #[serde(rename = "ledger")]
+    pub quota_file: Option<u64>,
     /// The role as a replica, and the options of the replications. They have a section of their own.
     #[serde(skip)]
     pub sites: super::Sites,
@@ -224,13 +226,14 @@ pub enum SnapshotCommand {
         counter: u64,
         /// The snapshot's name and maker.
         title: Title,
-        /// The ledger, if this cut switches the quotas on.
-        ledger: Option<u64>,
+        /// The quota file, if this snapshot point switches the quotas on.
+        #[serde(rename = "ledger")]
+        quota_file: Option<u64>,
     },
     /// Ends an attempt without a snapshot.
     Abandon(Attempt),
     /// Deletes snapshots.
-    Delete(VecSet<Cut>),
+    Delete(VecSet<SnapshotPoint>),
     /// A sweep has freed the blocks of all deletions up to this revision.
     Swept(u64),
     /// Sets or removes the schedule.
@@ -250,13 +253,13 @@ impl Snapshots {
     }
 
     /// The snapshots in `.snapshots`, oldest first. Restores and replications can take more than it has slots.
-    pub fn shelved(&self) -> impl DoubleEndedIterator<Item = &Snapshot> {
+    pub fn with_slots(&self) -> impl DoubleEndedIterator<Item = &Snapshot> {
         self.shown().filter(|snapshot| snapshot.slot != NO_SLOT)
     }
 
     /// The snapshot with a number.
     #[must_use]
-    pub fn numbered(&self, number: Cut) -> Option<&Snapshot> {
+    pub fn numbered(&self, number: SnapshotPoint) -> Option<&Snapshot> {
         self.first_in(number..=number)
     }
 
@@ -268,20 +271,20 @@ impl Snapshots {
 
     /// The first snapshot within a range of numbers.
     #[must_use]
-    pub fn first_in(&self, numbers: RangeInclusive<Cut>) -> Option<&Snapshot> {
+    pub fn first_in(&self, numbers: RangeInclusive<SnapshotPoint>) -> Option<&Snapshot> {
         let later = self.all.get(self.all.partition_point(|snapshot| snapshot.number < *numbers.start()));
         later.filter(|snapshot| snapshot.number <= *numbers.end())
     }
 
     /// The oldest snapshot that sees a version with this counter.
     #[must_use]
-    pub fn first_to_see(&self, counter: u64) -> Option<Cut> {
+    pub fn first_to_see(&self, counter: u64) -> Option<SnapshotPoint> {
         self.all.get(self.all.partition_point(|snapshot| snapshot.counter < counter)).map(|snapshot| snapshot.number)
     }
 
     /// The snapshot for which the quotas are being counted.
     #[must_use]
-    pub fn counting(&self) -> Option<Cut> {
+    pub fn counting(&self) -> Option<SnapshotPoint> {
         self.all.iter().rev().find(|snapshot| matches!(snapshot.title.origin, Origin::Count(_))).map(|snapshot| snapshot.number)
     }
 
@@ -302,7 +305,7 @@ impl Snapshots {
         self.admit_if(title, self.all.len() < SLOTS.len() && (title.origin.is_passing() || self.shown().count() < SNAPSHOTS_MAX))
     }
 
-    pub(super) fn admit_if(&self, title: &Title, has_room: bool) -> Result<(), String> {
+    pub(super) fn admit_if(&self, title: &Title, has_space: bool) -> Result<(), String> {
         let (name, is_passing) = (&title.name, title.origin.is_passing());
         if !is_passing && !is_snapshot_name(name) {
             return Err(format!("{name:?} cannot be the name of a snapshot: use 1 to {NAME_BYTES_MAX} of a-z A-Z 0-9 . _ - : +"));
@@ -310,14 +313,14 @@ impl Snapshots {
         if !is_passing && self.named(name).is_some() {
             return Err(format!("there is a snapshot named {name} already"));
         }
-        if !has_room {
+        if !has_space {
             return Err(format!("a file system has at most {SNAPSHOTS_MAX} snapshots; 'pulsar snapshot delete' makes room"));
         }
         Ok(())
     }
 
     /// Adds a snapshot, which [`Snapshots::admit`] must have allowed.
-    pub fn add(&mut self, counter: u64, title: Title) -> Cut {
+    pub fn add(&mut self, counter: u64, title: Title) -> SnapshotPoint {
         self.add_in(self.free_slot().unwrap_or(*SLOTS.start()), counter, title)
     }
 
@@ -326,7 +329,7 @@ impl Snapshots {
         slots.find(|slot| self.all.iter().all(|other| other.slot != *slot))
     }
 
-    pub(super) fn add_in(&mut self, slot: u8, counter: u64, title: Title) -> Cut {
+    pub(super) fn add_in(&mut self, slot: u8, counter: u64, title: Title) -> SnapshotPoint {
         if slot != NO_SLOT {
             self.last_slot = slot;
         }
@@ -337,7 +340,7 @@ impl Snapshots {
     }
 
     /// Deletes those of these snapshots that exist.
-    pub fn delete(&mut self, numbers: &VecSet<Cut>) {
+    pub fn delete(&mut self, numbers: &VecSet<SnapshotPoint>) {
         let counters = self.all.extract_if(.., |snapshot| numbers.contains(&snapshot.number)).map(|snapshot| snapshot.counter);
         if let Some(lowest) = counters.min() {
             self.revision += 1;
@@ -361,7 +364,7 @@ impl Config {
         self.snapshots.get(&fs).unwrap_or(&NO_SNAPSHOTS)
     }
 
-    /// The attempt that can make the next cut of a file system.
+    /// The attempt that can make the next snapshot point of a file system.
     #[must_use]
     pub fn attempt(&self, fs: FsId) -> Attempt {
         Attempt { epoch: self.epoch, number: self.snapshots_of(fs).attempts }
@@ -391,10 +394,10 @@ impl Config {
         let own = self.snapshots.entry(fs).or_default();
         match command {
             SnapshotCommand::Take { attempt, .. } | SnapshotCommand::Abandon(attempt) if *attempt != current => {}
-            SnapshotCommand::Take { counter, title, ledger, .. } => {
+            SnapshotCommand::Take { counter, title, quota_file, .. } => {
                 own.admit(title).map_err(refuse)?;
                 own.add(*counter, title.clone());
-                (own.attempts, own.ledger) = (own.attempts + 1, own.ledger.or(*ledger));
+                (own.attempts, own.quota_file) = (own.attempts + 1, own.quota_file.or(*quota_file));
             }
             SnapshotCommand::Abandon(_) => own.attempts += 1,
             SnapshotCommand::Delete(numbers) => own.delete(numbers),
@@ -445,7 +448,7 @@ mod tests {
 
     fn take(config: &mut Config, attempt: Attempt, name: &str) -> Result<(), Applied> {
         let title = Title { name: name.into(), ..Title::default() };
-        config.change_snapshots(FS, &SnapshotCommand::Take { attempt, counter: attempt.number + 10, title, ledger: None })
+        config.change_snapshots(FS, &SnapshotCommand::Take { attempt, counter: attempt.number + 10, title, quota_file: None })
     }
 
     #[test]
@@ -468,8 +471,8 @@ mod tests {
             take(&mut config, attempt, name).unwrap();
         }
         let mut change = |command| config.change_snapshots(FS, &command).map(|()| config.snapshots_of(FS).clone()).unwrap();
-        let seen = change(SnapshotCommand::Delete([Cut(2)].into())).revision;
-        let last = change(SnapshotCommand::Delete([Cut(1)].into())).revision;
+        let seen = change(SnapshotCommand::Delete([SnapshotPoint(2)].into())).revision;
+        let last = change(SnapshotCommand::Delete([SnapshotPoint(1)].into())).revision;
         assert_eq!(change(SnapshotCommand::Swept(seen)).unswept, Some(10));
         assert_eq!(change(SnapshotCommand::Swept(last)).unswept, None);
     }

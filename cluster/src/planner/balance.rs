@@ -22,7 +22,7 @@ type Movable = (MirrorId, DiskId, u64);
 impl Draft {
     pub(super) fn balance(&mut self) {
         let config = &self.config;
-        if config.pool.is_stopped || config.is_clearing() || !config.is_at_rest() {
+        if config.pool.is_stopped || config.is_zeroing() || !config.is_at_rest() {
             return;
         }
         let pooled = config.mirrors.iter().filter(|(_, mirror)| config.limit_of(mirror.fs).is_some() && self.is_settled(mirror));
@@ -35,32 +35,32 @@ impl Draft {
 
     /// The largest copy on the fullest node that is worth a move.
     fn between_nodes(&self, mut copies: Vec<Movable>) -> Option<(Movable, Place)> {
-        let (room, gap) = (self.space.by_node(), self.config.average_disk().1 / NODE_GAP_PARTS);
-        let (node_of, most) = (|disk| self.space.0[&disk].node, room.values().max()?);
-        copies.retain(|(_, disk, size)| room[&node_of(*disk)] + size < *most);
-        copies.sort_by_key(|(_, disk, size)| (room[&node_of(*disk)], Reverse(*size)));
+        let (free_space, gap) = (self.space.by_node(), self.config.average_disk().1 / NODE_GAP_PARTS);
+        let (node_of, most) = (|disk| self.space.0[&disk].node, free_space.values().max()?);
+        copies.retain(|(_, disk, size)| free_space[&node_of(*disk)] + size < *most);
+        copies.sort_by_key(|(_, disk, size)| (free_space[&node_of(*disk)], Reverse(*size)));
         let mut verdicts = VecMap::new();
         copies.into_iter().find_map(|copy @ (id, disk, size)| {
             let (fs, from) = (self.config.mirrors[&id].fs, node_of(disk));
             let pays = |to: &NodeId| {
                 *verdicts.entry((fs, from, *to, size)).or_insert_with(|| {
-                    let (narrows, gain) = (room[to].saturating_sub(room[&from]), self.gain(fs, from, *to, size));
+                    let (narrows, gain) = (free_space[to].saturating_sub(free_space[&from]), self.gain(fs, from, *to, size));
                     narrows > size && (gain > 0 || gain == 0 && narrows >= 2 * size + gap)
                 })
             };
-            let targets: Vec<NodeId> = room.keys().copied().filter(pays).collect();
+            let targets: Vec<NodeId> = free_space.keys().copied().filter(pays).collect();
             Some((copy, self.place_move(&self.space, id, disk, |to| targets.contains(&node_of(to)))?))
         })
     }
 
     /// By how many regions a move changes the space that its file system can get.
     fn gain(&self, fs: FsId, from: NodeId, to: NodeId, size: u64) -> i64 {
-        let (mut rooms, copies) = (self.space.rooms(&self.config, fs), self.config.filesystems[&fs].copies.into());
-        let before = rooms.deliverable(copies).cast_signed();
+        let (mut domain_space, copies) = (self.space.domain_space(&self.config, fs), self.config.filesystems[&fs].copies.into());
+        let before = domain_space.deliverable(copies).cast_signed();
         for (node, regions) in [(from, size.cast_signed()), (to, -size.cast_signed())] {
-            rooms.domains.get(&node).copied().into_iter().for_each(|domain| rooms.change(domain, true, regions));
+            domain_space.domains.get(&node).copied().into_iter().for_each(|domain| domain_space.change(domain, true, regions));
         }
-        rooms.deliverable(copies).cast_signed() - before
+        domain_space.deliverable(copies).cast_signed() - before
     }
 
     /// The largest copy that the two most uneven disks of a node allow. The move lowers the sum of used² / size over the disks.

@@ -33,7 +33,7 @@ impl Draft {
     pub(super) fn repair(&mut self) {
         self.drop_needless();
         let homeless = self.heal();
-        self.make_room(&homeless);
+        self.make_space(&homeless);
         self.spread();
     }
 
@@ -57,18 +57,18 @@ impl Draft {
     }
 
     /// Chooses the place of a copy that joins those on `others`. It must be on another node. Another domain is best, then the node
-    /// with the most room, and then its emptiest disk.
+    /// with the most space, and then its emptiest disk.
     pub(super) fn place(&self, space: &Space, id: MirrorId, others: &[DiskId], allows: impl Fn(DiskId) -> bool) -> Option<Place> {
         let mirror = &self.config.mirrors[&id];
-        let (nodes, domains, room) = (self.nodes_of(others), self.domains_of(mirror, others), space.by_node());
+        let (nodes, domains, free_space) = (self.nodes_of(others), self.domains_of(mirror, others), space.by_node());
         let size = regions_of(mirror);
-        let roomy = space.0.iter().filter(|(_, shelf)| shelf.free >= size && !nodes.contains(&shelf.node));
+        let roomy = space.0.iter().filter(|(_, pool_disk)| pool_disk.free >= size && !nodes.contains(&pool_disk.node));
         let mut disks: Vec<_> = roomy.filter(|(disk, _)| allows(**disk) && self.config.can_take(**disk, id)).collect();
-        disks.sort_by_cached_key(|(_, shelf)| {
-            let is_apart = self.config.domain_of(mirror.fs, shelf.node).is_some_and(|domain| !domains.contains(&domain));
-            (Reverse((is_apart, room[&shelf.node])), shelf.fill())
+        disks.sort_by_cached_key(|(_, pool_disk)| {
+            let is_apart = self.config.domain_of(mirror.fs, pool_disk.node).is_some_and(|domain| !domains.contains(&domain));
+            (Reverse((is_apart, free_space[&pool_disk.node])), pool_disk.fill())
         });
-        disks.into_iter().find_map(|(disk, shelf)| Some((*disk, shelf.fit(size)?)))
+        disks.into_iter().find_map(|(disk, pool_disk)| Some((*disk, pool_disk.fit(size)?)))
     }
 
     /// Like `place`, for a copy that replaces the one on `from`. The mirror must keep its number of domains.

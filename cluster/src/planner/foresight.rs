@@ -9,7 +9,7 @@ use std::cell::LazyCell;
 /// No plan needs more rounds than this for each mirror.
 const ROUNDS_PER_MIRROR: usize = 32;
 
-/// Finishes all resyncs that have a source, and all clearing.
+/// Finishes all resyncs that have a source, and all zeroing.
 pub(super) fn finish_work(config: &mut Config) {
     let sourced = config.mirrors.iter().filter(|(_, mirror)| mirror.members.iter().any(|copy| config.is_current(copy)));
     let copies = sourced.flat_map(|(id, mirror)| mirror.members.iter().map(move |copy| (*id, copy)));
@@ -85,7 +85,7 @@ pub fn preview(before: &Config, command: &Command) -> Result<Preview, String> {
         return Err(why);
     }
     let end = mended(&after);
-    require_room(before, &after, &end, command)?;
+    require_space(before, &after, &end, command)?;
     let (disks, mut mirrors) = (|members: &[Member]| VecSet::from_iter(members.iter().map(|copy| copy.disk)), VecSet::new());
     for (id, mirror) in &mut after.mirrors {
         let (had, has, last) = (before.mirrors.get(id), disks(&mirror.members), &end.mirrors[id].members);
@@ -97,7 +97,7 @@ pub fn preview(before: &Config, command: &Command) -> Result<Preview, String> {
 }
 
 /// Refuses a wish that the planner cannot meet in the `end`.
-fn require_room(before: &Config, after: &Config, end: &Config, command: &Command) -> Result<(), String> {
+fn require_space(before: &Config, after: &Config, end: &Config, command: &Command) -> Result<(), String> {
     let name = |drainee| match drainee {
         Drainee::Node(node) => after.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone()),
         Drainee::Disk(disk) => disk.to_string(),

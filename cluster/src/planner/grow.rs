@@ -8,7 +8,7 @@
 //! - No mirror gets a number of 2^24 or above. The log cannot refuse that, because its commands must keep their meaning.
 
 use super::draft::{Draft, Place, regions_of};
-use super::space::{Rooms, power_below};
+use super::space::{DomainSpace, power_below};
 use crate::config::{AREA_REGIONS_MAX, Applied, Command, Config, PoolCommand, REGION, Sizing, Step, check_name};
 use crate::ids::{FsId, NodeId};
 use crate::{VecMap, VecSet};
@@ -83,7 +83,7 @@ pub fn growth(config: &Config, fs: FsId) -> Option<Command> {
 /// The command that creates a file system.
 ///
 /// # Errors
-/// If the cluster has no room for it. The text says what to do.
+/// If the cluster has no space for it. The text says what to do.
 pub fn creation(config: &Config, new: &NewFs) -> Result<Command, String> {
     let NewFs { name, uuid, copies, sizing, spread } = new.clone();
     config.require_mirror_numbers()?;
@@ -114,7 +114,7 @@ pub fn creation(config: &Config, new: &NewFs) -> Result<Command, String> {
 /// The command that gives a reserved file system this many more blocks, or all that are free.
 ///
 /// # Errors
-/// If the cluster has no room for that. The text says what to do.
+/// If the cluster has no space for that. The text says what to do.
 pub fn enlargement(config: &Config, fs: FsId, blocks: Option<u64>) -> Result<Command, String> {
     let info =
         config.filesystems.get(&fs).filter(|info| info.formatted).ok_or_else(|| format!("there is no file system {fs}"))?;
@@ -129,7 +129,7 @@ pub fn enlargement(config: &Config, fs: FsId, blocks: Option<u64>) -> Result<Com
 }
 
 fn nothing_fits(config: &Config, copies: u8) -> String {
-    format!("too little free space: {copies} copies of at least {} MiB do not fit{}", REGION / 256, config.clearing_advice())
+    format!("too little free space: {copies} copies of at least {} MiB do not fit{}", REGION / 256, config.zeroing_advice())
 }
 
 impl Draft {
@@ -137,7 +137,7 @@ impl Draft {
     fn after_repairs(config: &Config) -> Draft {
         let mut draft = Draft::of(config);
         draft.repair();
-        // A heal that needs room takes several rounds, and its window is free long before the last one.
+        // A heal that needs space takes several rounds, and its window is free long before the last one.
         if draft.config.lacking().next().is_some() {
             for mirror in super::mended(config).mirrors.values() {
                 let area = |base: u64| base / REGION..base / REGION + regions_of(mirror);
@@ -149,7 +149,7 @@ impl Draft {
 
     fn require_domains(&self, fs: FsId) -> Result<(), String> {
         let (config, copies) = (&self.config, usize::from(self.config.filesystems[&fs].copies));
-        let running: Vec<_> = self.space.0.iter().filter(|(_, shelf)| shelf.serves).map(|(disk, _)| *disk).collect();
+        let running: Vec<_> = self.space.0.iter().filter(|(_, pool_disk)| pool_disk.serves).map(|(disk, _)| *disk).collect();
         let mut domains: Vec<_> = self.nodes_of(&running).into_iter().filter_map(|node| config.domain_of(fs, node)).collect();
         domains.sort_unstable();
         domains.dedup();
@@ -174,14 +174,14 @@ impl Draft {
     }
 
     fn reserve(&mut self, fs: FsId, blocks: Option<u64>) -> Result<(), String> {
-        self.space.0.retain(|_, shelf| shelf.serves);
-        let free = self.space.rooms(&self.config, fs).deliverable(self.config.filesystems[&fs].copies.into());
+        self.space.0.retain(|_, pool_disk| pool_disk.serves);
+        let free = self.space.domain_space(&self.config, fs).deliverable(self.config.filesystems[&fs].copies.into());
         let wanted = blocks.map_or(free, |blocks| blocks.div_ceil(REGION).max(1));
         if wanted > free && free > 0 {
             let waste = self.config.disks.values().flat_map(|disk| &disk.waste).map(|area| u64::from(area.blocks) / REGION);
-            let clearing = if wanted <= free + waste.sum::<u64>() { self.config.clearing_advice() } else { String::new() };
+            let zeroing = if wanted <= free + waste.sum::<u64>() { self.config.zeroing_advice() } else { String::new() };
             let [wanted, free] = [wanted, free].map(|regions| regions.saturating_mul(REGION / 256));
-            return Err(format!("too little free space: {wanted} MiB requested, {free} MiB available{clearing}"));
+            return Err(format!("too little free space: {wanted} MiB requested, {free} MiB available{zeroing}"));
         }
         let (disks, size) = self.config.extension(wanted.saturating_mul(REGION));
         self.add_mirrors(fs, size.min(power_below((wanted / disks).max(REGIONS_MIN))), u64::MAX, wanted);
@@ -212,17 +212,18 @@ impl Draft {
         nodes.iter().flat_map(|a| nodes.iter().map(move |b| (*a, *b))).for_each(|pair| *pairs.entry(pair).or_default() += size);
     }
 
-    /// Chooses the places of a new mirror. Running domains come first, and among them those with the most room. Where rooms are
-    /// nearly equal, nodes that share little become partners, so that the rebuild of a node reads from all others.
+    /// Chooses the places of a new mirror. Running domains come first, and among them those with the most space. Where free
+    /// spaces are nearly equal, nodes that share little become partners, so that the rebuild of a node reads from all others.
     fn lay_out(&self, fs: FsId, size: u64, pairs: &Pairs) -> Option<Vec<Place>> {
-        let (rooms, copies) = (self.space.rooms(&self.config, fs), usize::from(self.config.filesystems.get(&fs)?.copies));
-        let offers = self.offers(size, &rooms);
-        let running = rooms.serving.values().filter(|room| **room > 0).count();
+        let (domain_space, copies) =
+            (self.space.domain_space(&self.config, fs), usize::from(self.config.filesystems.get(&fs)?.copies));
+        let offers = self.offers(size, &domain_space);
+        let running = domain_space.serving.values().filter(|free_space| **free_space > 0).count();
         [2 * size, 0].into_iter().find_map(|slack| {
-            let (mut left, mut chosen, mut after) = (offers.clone(), Vec::<Offer>::new(), rooms.clone());
-            while chosen.len() < copies.min(rooms.all.len()) {
+            let (mut left, mut chosen, mut after) = (offers.clone(), Vec::<Offer>::new(), domain_space.clone());
+            while chosen.len() < copies.min(domain_space.all.len()) {
                 let best = *left.first()?;
-                let is_near = |offer: &Offer| offer.serves == best.serves && offer.room + slack >= best.room;
+                let is_near = |offer: &Offer| offer.serves == best.serves && offer.free_space + slack >= best.free_space;
                 let shared = |offer: &Offer| chosen.iter().filter_map(|other| pairs.get(&(offer.node, other.node))).sum::<u64>();
                 let next = left.iter().copied().filter(is_near).min_by_key(shared)?;
                 left.retain(|offer| offer.domain != next.domain);
@@ -230,21 +231,23 @@ impl Draft {
                 chosen.push(next);
             }
             let is_safe = chosen.iter().filter(|offer| offer.serves).count() >= running.min(chosen.len()).max(1);
-            let is_thrifty = after.deliverable(copies) + size >= rooms.deliverable(copies) || (size, slack) == (1, 0);
+            let is_thrifty = after.deliverable(copies) + size >= domain_space.deliverable(copies) || (size, slack) == (1, 0);
             (is_safe && is_thrifty).then(|| chosen.iter().map(|offer| offer.place).collect())
         })
     }
 
     /// The best place that each domain has for a copy, the best one first.
-    fn offers(&self, size: u64, rooms: &Rooms) -> Vec<Offer> {
+    fn offers(&self, size: u64, domain_space: &DomainSpace) -> Vec<Offer> {
         let (nodes, mut offers) = (self.space.by_node(), Vec::new());
-        for (disk, shelf) in &self.space.0 {
-            let (Some(domain), Some(start)) = (rooms.domains.get(&shelf.node).copied(), shelf.fit(size)) else { continue };
-            let (node, serves) = (shelf.node, shelf.serves);
-            let room = if serves { rooms.serving[&domain] } else { rooms.all[&domain] };
-            offers.push((Offer { domain, node, serves, room, place: (*disk, start) }, shelf.fill()));
+        for (disk, pool_disk) in &self.space.0 {
+            let (Some(domain), Some(start)) = (domain_space.domains.get(&pool_disk.node).copied(), pool_disk.fit(size)) else {
+                continue;
+            };
+            let (node, serves) = (pool_disk.node, pool_disk.serves);
+            let free_space = if serves { domain_space.serving[&domain] } else { domain_space.all[&domain] };
+            offers.push((Offer { domain, node, serves, free_space, place: (*disk, start) }, pool_disk.fill()));
         }
-        offers.sort_by_key(|(offer, fill)| (Reverse((offer.serves, offer.room, nodes[&offer.node])), *fill));
+        offers.sort_by_key(|(offer, fill)| (Reverse((offer.serves, offer.free_space, nodes[&offer.node])), *fill));
         let mut seen = VecSet::new();
         offers.into_iter().map(|(offer, _)| offer).filter(|offer| seen.insert(offer.domain)).collect()
     }
@@ -257,6 +260,6 @@ struct Offer {
     node: NodeId,
     serves: bool,
     /// The free regions of the domain.
-    room: u64,
+    free_space: u64,
     place: Place,
 }

@@ -56,8 +56,8 @@ impl Draft {
                 return;
             }
             let mut all: Vec<DiskId> = mirror.members.iter().map(|copy| copy.disk).collect();
-            let (before, room) = (self.domains_of(&mirror, &all).len(), self.space.by_node());
-            all.sort_by_key(|disk| room.get(&self.config.disks[disk].node));
+            let (before, free_space) = (self.domains_of(&mirror, &all).len(), self.space.by_node());
+            all.sort_by_key(|disk| free_space.get(&self.config.disks[disk].node));
             let gains = |from: &DiskId| {
                 let place = self.place_move(&self.space, id, *from, |_| true)?;
                 let after: Vec<DiskId> = all.iter().map(|disk| if disk == from { place.0 } else { *disk }).collect();

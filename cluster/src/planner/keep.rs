@@ -21,15 +21,15 @@ impl Draft {
     }
 
     /// The disks of the copies that a mirror keeps. They stay, and are on different nodes, and in different domains where possible.
-    /// Among equal copies, those on the nodes with the most `room` stay.
-    pub(super) fn kept(&self, id: MirrorId, room: &VecMap<NodeId, u64>) -> Vec<DiskId> {
+    /// Among equal copies, those on the nodes with the most `free_space` stay.
+    pub(super) fn kept(&self, id: MirrorId, free_space: &VecMap<NodeId, u64>) -> Vec<DiskId> {
         let (config, mirror) = (&self.config, &self.config.mirrors[&id]);
         let source = config.placement.moves.get(&id).map(|going| going.from);
         let mut staying: Vec<&Member> = mirror.members.iter().filter(|copy| config.stays(copy.disk)).collect();
         staying.sort_by_key(|copy| {
             let disk = &config.disks[&copy.disk];
             let is_useful = !disk.is_out() || copy.state == MemberState::InSync;
-            Reverse((is_useful, Some(copy.disk) != source, age(copy), config.serves(copy.disk), room.get(&disk.node)))
+            Reverse((is_useful, Some(copy.disk) != source, age(copy), config.serves(copy.disk), free_space.get(&disk.node)))
         });
         let (mut kept, mut nodes, mut domains) = (Vec::new(), VecSet::new(), VecSet::new());
         for (needs_domain, takes_void) in [(true, false), (false, false), (false, true)] {
@@ -45,15 +45,15 @@ impl Draft {
     }
 
     pub(super) fn drop_needless(&mut self) {
-        let mut room = self.space.by_node();
+        let mut free_space = self.space.by_node();
         for id in Vec::from_iter(self.config.mirrors.keys().copied()) {
-            let (kept, mirror) = (self.kept(id, &room), &self.config.mirrors[&id]);
+            let (kept, mirror) = (self.kept(id, &free_space), &self.config.mirrors[&id]);
             let (size, mut extras) = (regions_of(mirror), mirror.members.clone());
             extras.retain(|copy| !kept.contains(&copy.disk));
             extras.sort_by_key(|copy| (self.config.stays(copy.disk), age(copy)));
             for extra in extras {
                 if self.can_drop(&self.config.mirrors[&id], &extra, kept.len()) {
-                    *room.entry(self.config.disks[&extra.disk].node).or_default() += size;
+                    *free_space.entry(self.config.disks[&extra.disk].node).or_default() += size;
                     self.push(Step::DropCopy(id, extra.disk));
                 }
             }
@@ -66,7 +66,7 @@ impl Draft {
         if extra.state == MemberState::InSync {
             let rest: Vec<DiskId> = current.iter().copied().filter(|disk| *disk != extra.disk).collect();
             let keeps_domains = self.domains_of(mirror, &rest).len() >= self.domains_of(mirror, &current).len().min(wanted);
-            // A disk that must empty does so, even if no other domain has room.
+            // A disk that must empty does so, even if no other domain has space.
             let must_go = !config.stays(extra.disk) && config.is_complete(mirror);
             return config.can_spare(mirror, extra.disk) && (keeps_domains || must_go);
         }

@@ -5,7 +5,7 @@
 //!
 //! 1. Drop the copies that a mirror no longer needs (`keep`).
 //! 2. Heal: create missing copies. Then drain: replace the copies on disks that do not stay (`heal`).
-//! 3. Move other copies to make room for those (`make_room`).
+//! 3. Move other copies to make space for those (`make_space`).
 //! 4. Move copies that share a failure domain (`heal`).
 //! 5. Even out the nodes, and then the disks of each node (`balance`).
 //!
@@ -14,7 +14,7 @@
 //!
 //! Invariants:
 //! - A move records its source and its target, so its second step decides nothing.
-//! - Each move heals, makes room for a heal, adds a domain, or narrows a gap. So an idle cluster stops changing.
+//! - Each move heals, makes space for a heal, adds a domain, or narrows a gap. So an idle cluster stops changing.
 //!
 //! Excludes: the safety of each step (`config::steps`), and the planners of clusters below [`Level::PLANNER`] (`config::replay`).
 //!
@@ -26,7 +26,7 @@ mod foresight;
 mod grow;
 mod heal;
 mod keep;
-mod make_room;
+mod make_space;
 mod space;
 mod spare;
 mod trim;

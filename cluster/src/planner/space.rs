@@ -11,7 +11,7 @@ pub(super) const FULL: u64 = 1 << 24;
 
 /// A disk of the pool.
 #[derive(Clone, Debug)]
-pub(super) struct Shelf {
+pub(super) struct PoolDisk {
     pub node: NodeId,
     pub serves: bool,
     pub size: u64,
@@ -34,7 +34,7 @@ fn pieces(mut gap: Range<u64>) -> impl Iterator<Item = (u64, u64)> {
     })
 }
 
-impl Shelf {
+impl PoolDisk {
     /// Where a copy fits best. Small copies stay together in aligned pieces, so that large gaps stay whole.
     pub(super) fn fit(&self, size: u64) -> Option<u64> {
         let wide = || self.gaps.iter().filter(|gap| gap.end - gap.start >= size);
@@ -60,11 +60,11 @@ impl Shelf {
 
 /// The disks that may take copies, now or when they are back.
 #[derive(Clone, Debug)]
-pub(super) struct Space(pub VecMap<DiskId, Shelf>);
+pub(super) struct Space(pub VecMap<DiskId, PoolDisk>);
 
 /// The free regions of each failure domain.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Rooms {
+pub(super) struct DomainSpace {
     /// The domain of each node that takes new mirrors.
     pub domains: VecMap<NodeId, NodeId>,
     pub all: VecMap<NodeId, u64>,
@@ -73,46 +73,47 @@ pub(super) struct Rooms {
 
 impl Space {
     pub(super) fn of(config: &Config) -> Space {
-        let mut shelves = VecMap::new();
+        let mut pool_disks = VecMap::new();
         for gap in free_space_on(config, |disk| config.is_pooled(disk)) {
             let (serves, size) = (config.serves(gap.disk), config.disks[&gap.disk].blocks / REGION);
-            let shelf = shelves.entry(gap.disk).or_insert(Shelf { node: gap.node, serves, size, free: 0, gaps: Vec::new() });
-            shelf.gaps.push(gap.base / REGION..gap.base / REGION + gap.regions);
-            shelf.free += gap.regions;
+            let pool_disk =
+                pool_disks.entry(gap.disk).or_insert(PoolDisk { node: gap.node, serves, size, free: 0, gaps: Vec::new() });
+            pool_disk.gaps.push(gap.base / REGION..gap.base / REGION + gap.regions);
+            pool_disk.free += gap.regions;
         }
-        Space(shelves)
+        Space(pool_disks)
     }
 
     pub(super) fn take(&mut self, disk: DiskId, area: Range<u64>) {
-        self.0.entry(disk).and_modify(|shelf| shelf.take(area));
+        self.0.entry(disk).and_modify(|pool_disk| pool_disk.take(area));
     }
 
     /// The free regions of each node.
     pub(super) fn by_node(&self) -> VecMap<NodeId, u64> {
-        let mut room = VecMap::new();
-        self.0.values().for_each(|shelf| *room.entry(shelf.node).or_default() += shelf.free);
-        room
+        let mut free_space = VecMap::new();
+        self.0.values().for_each(|pool_disk| *free_space.entry(pool_disk.node).or_default() += pool_disk.free);
+        free_space
     }
 
-    /// The rooms of a file system. Nodes that lack its label have none. With fewer domains than copies, each node counts as a domain,
-    /// because the number of copies matters more than their spread.
-    pub(super) fn rooms(&self, config: &Config, fs: FsId) -> Rooms {
-        let nodes = || self.0.values().map(|shelf| shelf.node);
+    /// The free spaces of a file system. Nodes that lack its label have none. With fewer domains than copies, each node counts as
+    /// a domain, because the number of copies matters more than their spread.
+    pub(super) fn domain_space(&self, config: &Config, fs: FsId) -> DomainSpace {
+        let nodes = || self.0.values().map(|pool_disk| pool_disk.node);
         let mut domains: VecMap<_, _> = nodes().filter_map(|node| Some((node, config.domain_of(fs, node)?))).collect();
         if config.filesystems.get(&fs).is_some_and(|fs| VecSet::from_iter(domains.values()).len() < fs.copies.into()) {
             domains = nodes().map(|node| (node, node)).collect();
         }
-        let mut rooms = Rooms { domains, ..Rooms::default() };
-        for shelf in self.0.values() {
-            let Some(&domain) = rooms.domains.get(&shelf.node) else { continue };
-            *rooms.all.entry(domain).or_default() += shelf.free;
-            *rooms.serving.entry(domain).or_default() += if shelf.serves { shelf.free } else { 0 };
+        let mut domain_space = DomainSpace { domains, ..DomainSpace::default() };
+        for pool_disk in self.0.values() {
+            let Some(&domain) = domain_space.domains.get(&pool_disk.node) else { continue };
+            *domain_space.all.entry(domain).or_default() += pool_disk.free;
+            *domain_space.serving.entry(domain).or_default() += if pool_disk.serves { pool_disk.free } else { 0 };
         }
-        rooms
+        domain_space
     }
 }
 
-impl Rooms {
+impl DomainSpace {
     /// The regions that growth can deliver. It gives each mirror as many running copies as it can. A cluster that has lost too many
     /// nodes keeps working, with fewer copies.
     pub(super) fn deliverable(&self, copies: usize) -> u64 {
@@ -130,30 +131,30 @@ impl Rooms {
         sum.min(capacity(&self.all, copies))
     }
 
-    /// The rooms after a domain has lost or got some space.
+    /// The free spaces after a domain has lost or got some space.
     pub(super) fn change(&mut self, domain: NodeId, serves: bool, regions: i64) {
-        for rooms in [Some(&mut self.all), serves.then_some(&mut self.serving)].into_iter().flatten() {
-            rooms.entry(domain).and_modify(|room| *room = room.saturating_add_signed(regions));
+        for domain_space in [Some(&mut self.all), serves.then_some(&mut self.serving)].into_iter().flatten() {
+            domain_space.entry(domain).and_modify(|free_space| *free_space = free_space.saturating_add_signed(regions));
         }
     }
 }
 
-/// Takes the room for some copies of some regions. Each domain gives at most one copy, the largest ones first.
-fn spend(rooms: &mut VecMap<NodeId, u64>, regions: u64, copies: usize) {
-    let mut order: Vec<&mut u64> = rooms.values_mut().collect();
-    order.sort_by_key(|room| Reverse(**room));
+/// Takes the space for some copies of some regions. Each domain gives at most one copy, the largest ones first.
+fn spend(domain_space: &mut VecMap<NodeId, u64>, regions: u64, copies: usize) {
+    let mut order: Vec<&mut u64> = domain_space.values_mut().collect();
+    order.sort_by_key(|free_space| Reverse(**free_space));
     let mut left = regions * copies as u64;
-    for room in order {
-        let taken = regions.min(*room).min(left);
-        (*room, left) = (*room - taken, left - taken);
+    for free_space in order {
+        let taken = regions.min(*free_space).min(left);
+        (*free_space, left) = (*free_space - taken, left - taken);
     }
 }
 
 impl Config {
     /// The number of blocks that a file system can still take from the pool.
-    pub fn room_for(&self, fs: FsId) -> u64 {
+    pub fn space_for(&self, fs: FsId) -> u64 {
         let allowed = self.allowed_regions(fs).filter(|_| self.has_mirror_numbers());
         let (Some(allowed), Some(info)) = (allowed, self.filesystems.get(&fs)) else { return 0 };
-        allowed.min(Space::of(self).rooms(self, fs).deliverable(info.copies.into())) * REGION
+        allowed.min(Space::of(self).domain_space(self, fs).deliverable(info.copies.into())) * REGION
     }
 }

@@ -1,4 +1,4 @@
-//! Finds the largest new file system that still leaves room to replace the copies of any one lost node.
+//! Finds the largest new file system that still leaves space to replace the copies of any one lost node.
 
 use super::foresight::without;
 use super::{NewFs, creation};
@@ -6,13 +6,13 @@ use crate::config::{Applied, Config, Sizing};
 use crate::ids::{FsId, REGION_BLOCKS};
 
 impl Config {
-    /// The size in blocks. `None` if no size leaves enough room.
+    /// The size in blocks. `None` if no size leaves enough space.
     pub fn size_with_spare(&self, new: &NewFs) -> Option<u64> {
         let (all, _) = self.trial(new, None)?;
         let (mut fits, mut too_large) = (0, all / u64::from(REGION_BLOCKS) + 1);
         while fits + 1 < too_large {
             let middle = fits.midpoint(too_large);
-            if self.leaves_room(new, middle * u64::from(REGION_BLOCKS)) {
+            if self.leaves_space(new, middle * u64::from(REGION_BLOCKS)) {
                 fits = middle;
             } else {
                 too_large = middle;
@@ -30,7 +30,7 @@ impl Config {
         Some((size, (config, fs)))
     }
 
-    fn leaves_room(&self, new: &NewFs, blocks: u64) -> bool {
+    fn leaves_space(&self, new: &NewFs, blocks: u64) -> bool {
         let Some((_, (config, fs))) = self.trial(new, Some(blocks)) else { return false };
         let heals =
             |after: Config| after.filesystems.contains_key(&fs) && after.lacking().all(|mirror| after.mirrors[&mirror].fs != fs);
@@ -44,7 +44,7 @@ mod tests {
     use crate::testing::test_config;
 
     #[test]
-    fn lost_copies_have_room_elsewhere() {
+    fn lost_copies_have_space_elsewhere() {
         let mut config = test_config(4, 2, 64 * REGION_BLOCKS);
         config.mirrors.clear();
         config.filesystems.clear();

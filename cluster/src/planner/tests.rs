@@ -94,7 +94,7 @@ fn fill(config: &mut Config) -> u64 {
 }
 
 fn promised(config: &Config) -> u64 {
-    (config.size_of(FS) + config.room_for(FS)) / REGION
+    (config.size_of(FS) + config.space_for(FS)) / REGION
 }
 
 fn trim(config: &mut Config) {
@@ -213,7 +213,7 @@ fn one_larger_node_helps_a_full_pool() {
 }
 
 #[test]
-fn moves_make_room_for_a_heal() {
+fn moves_make_space_for_a_heal() {
     let mut config = pooled(&[16; 4]);
     while config.size_of(FS) < 27 * REGION && grow(&mut config, FS) {}
     assert_eq!(unhealable(&config).len(), 4);
@@ -283,7 +283,7 @@ fn writers_can_wait_for_moves() {
     pool(&mut config, PoolCommand::SetSpread(FS, Some("rack".into())));
     let moves = next_change(&config).unwrap();
     run(&mut config, moves);
-    assert!((1..=5).contains(&config.placement.moves.len()) && config.room_soon_for(FS) > config.room_for(FS));
+    assert!((1..=5).contains(&config.placement.moves.len()) && config.space_soon_for(FS) > config.space_for(FS));
 }
 
 #[test]
@@ -406,7 +406,7 @@ fn mirror_numbers_stay_below_the_slots() {
         let reserved = create(&mut config, Sizing::Reserved(Some(REGION)), None).unwrap();
         config.next.mirror = (1 << 24) - 1;
         assert!(!grow(&mut config, FS));
-        assert_eq!(config.room_for(FS), 0, "`df` must promise nothing");
+        assert_eq!(config.space_for(FS), 0, "`df` must promise nothing");
         for refusal in [create(&mut config, Sizing::Pooled(None), None).err(), enlargement(&config, reserved, None).err()] {
             assert!(refusal.is_some_and(|why| why.contains("numbers")));
         }

@@ -4,14 +4,14 @@ use crate::VecSet;
 use crate::config::{Applied, Config, REGION};
 use crate::ids::{FsId, MirrorId};
 
-/// With room for this many extensions, the next one can choose its places freely.
+/// With space for this many extensions, the next one can choose its places freely.
 const AMPLE: u64 = 2;
 
 impl Config {
-    /// Like [`Config::room_for`], once the moves in progress have ended, and the nodes have cleared the areas of former copies.
-    pub fn room_soon_for(&self, fs: FsId) -> u64 {
-        if !self.is_clearing() && self.placement.moves.is_empty() {
-            return self.room_for(fs);
+    /// Like [`Config::space_for`], once the moves in progress have ended, and the nodes have cleared the areas of former copies.
+    pub fn space_soon_for(&self, fs: FsId) -> u64 {
+        if !self.is_zeroing() && self.placement.moves.is_empty() {
+            return self.space_for(fs);
         }
         let mut soon = self.clone();
         soon.disks.iter_mut().filter(|(id, _)| self.serves(**id)).for_each(|(_, disk)| disk.waste.clear());
@@ -19,18 +19,18 @@ impl Config {
             let mirror = soon.mirrors.get_mut(id).filter(|mirror| mirror.members.iter().any(|copy| self.is_current(copy)));
             mirror.into_iter().for_each(|mirror| mirror.members.retain(|copy| copy.disk != going.from));
         }
-        soon.room_for(fs)
+        soon.space_for(fs)
     }
 
-    /// Whether an extension should wait for the clearing. It would otherwise make tiny mirrors from the first cleared areas, or
+    /// Whether an extension should wait for the zeroing. It would otherwise make tiny mirrors from the first cleared areas, or
     /// use up the partners of a node that clears slowly.
     pub fn is_early_to_extend(&self, fs: FsId) -> bool {
-        let reach = |config: &Config| config.size_of(fs) + config.room_soon_for(fs);
-        if !self.is_clearing() {
+        let reach = |config: &Config| config.size_of(fs) + config.space_soon_for(fs);
+        if !self.is_zeroing() {
             return false;
         }
         let (mirrors, regions) = self.extension(self.size_of(fs));
-        let is_scarce = self.room_for(fs) < self.room_soon_for(fs).min(AMPLE * mirrors * regions * REGION);
+        let is_scarce = self.space_for(fs) < self.space_soon_for(fs).min(AMPLE * mirrors * regions * REGION);
         let mut extended = self.clone();
         is_scarce
             || super::growth(self, fs)
@@ -53,9 +53,9 @@ impl Config {
         empty
     }
 
-    /// Whether the pool lacks the room for a file system's next extension.
+    /// Whether the pool lacks the space for a file system's next extension.
     fn runs_short(&self, fs: FsId) -> bool {
         let (mirrors, regions) = self.extension(self.size_of(fs));
-        self.allowed_regions(fs).is_some_and(|allowed| self.room_soon_for(fs) / REGION < allowed.min(mirrors * regions))
+        self.allowed_regions(fs).is_some_and(|allowed| self.space_soon_for(fs) / REGION < allowed.min(mirrors * regions))
     }
 }

@@ -3,17 +3,17 @@
 use super::fuzz::{Decoder, decode, encode, ready};
 use super::test_config;
 use crate::shell::transport::frame::{self, Hello};
-use crate::{Channel, Config, Incarnation, Message, NodeId, Roll};
+use crate::{Channel, Config, Incarnation, MemberList, Message, NodeId};
 
 /// Lists the decoders with their samples.
 pub fn all() -> Vec<Decoder> {
     vec![
         Decoder::new("stream", stream, Channel::ALL.map(stream_sample)),
-        Decoder::new("roll", roll, [encode(&Roll::from(&config()))]),
+        Decoder::new("roll", member_list, [encode(&MemberList::from(&config()))]),
     ]
 }
 
-/// Builds a small cluster that has room for another file system.
+/// Builds a small cluster that has space for another file system.
 pub fn config() -> Config {
     let mut config = test_config(3, 2, crate::ids::REGION_BLOCKS);
     config.disks.values_mut().for_each(|disk| disk.blocks *= 2);
@@ -22,7 +22,7 @@ pub fn config() -> Config {
 
 /// Follows the references within a decoded configuration.
 pub fn inspect(config: &Config) {
-    let _ = (Roll::from(config), config.lacking().count(), config.only_on(|disk| config.serves(disk)));
+    let _ = (MemberList::from(config), config.lacking().count(), config.only_on(|disk| config.serves(disk)));
     config.up().into_iter().for_each(|node| _ = config.has_copies(node));
 }
 
@@ -43,8 +43,8 @@ fn stream(bytes: &[u8]) -> Option<()> {
     Some(())
 }
 
-fn roll(bytes: &[u8]) -> Option<()> {
-    decode(bytes).map(|other| Roll::from(&config()).learn(&other))
+fn member_list(bytes: &[u8]) -> Option<()> {
+    decode(bytes).map(|other| MemberList::from(&config()).learn(&other))
 }
 
 #[test]

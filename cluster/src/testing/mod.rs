@@ -24,23 +24,23 @@ pub use group::{FixedCluster, FixedGroup, test_config};
 pub use net::{Count, NetOptions, SimEndpoint, SimNet};
 
 /// Counts messages and disk operations below all layers, and stops them after a given number. So a test can choose the exact
-/// event at which the power fails. Clones are the same gate.
+/// event at which the power fails. Clones are the same power switch.
 #[derive(Clone, Debug, Default)]
-pub struct Gate(Arc<GateState>);
+pub struct PowerSwitch(Arc<PowerSwitchState>);
 
 #[derive(Debug)]
-struct GateState {
+struct PowerSwitchState {
     passed: AtomicU64,
     last: AtomicU64,
 }
 
-impl Default for GateState {
+impl Default for PowerSwitchState {
     fn default() -> Self {
-        GateState { passed: AtomicU64::new(0), last: AtomicU64::new(u64::MAX) }
+        PowerSwitchState { passed: AtomicU64::new(0), last: AtomicU64::new(u64::MAX) }
     }
 }
 
-impl Gate {
+impl PowerSwitch {
     /// Counts one more event, and returns whether it may happen. If not, the caller must drop it without any reply.
     #[must_use]
     pub fn pass(&self) -> bool {
@@ -67,7 +67,7 @@ impl Gate {
         self.0.last.store(u64::MAX, Ordering::Relaxed);
     }
 
-    /// Whether the gate stops all events.
+    /// Whether the power switch stops all events.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.passed() >= self.0.last.load(Ordering::Relaxed)

@@ -1,9 +1,9 @@
 //! The simulated network: sessions, delays, partitions and crashes.
 
-use super::{Gate, Rng};
+use super::{PowerSwitch, Rng};
 use crate::gauge::{PacketLoss, Rates};
 use crate::ids::{Incarnation, NodeId};
-use crate::roll::Roll;
+use crate::member_list::MemberList;
 use crate::transport::{Channel, MESSAGE_BYTES_MAX, Message, PathFault, Peer, PeerWatcher, Receipt, Receiver, Transport};
 use crate::{VecMap, VecSet};
 use parking_lot::Mutex;
@@ -40,7 +40,7 @@ pub struct NetOptions {
     pub bytes_per_s: u64,
     /// Decides which messages are delivered. It counts only those of `Mirror`, `Reply`, `Token` and `Lock`, but stops all
     /// others with them.
-    pub gate: Gate,
+    pub power_switch: PowerSwitch,
 }
 
 impl Default for NetOptions {
@@ -54,7 +54,7 @@ impl Default for NetOptions {
             break_one_in: 0,
             queue_bytes: 64 << 20,
             bytes_per_s: 0,
-            gate: Gate::default(),
+            power_switch: PowerSwitch::default(),
         }
     }
 }
@@ -616,8 +616,8 @@ impl NetState {
                     return Vec::new();
                 }
                 let counts = matches!(flight.channel, Channel::Mirror | Channel::Reply | Channel::Token | Channel::Lock);
-                let gate = &self.options.gate;
-                let passes = if counts { gate.pass() } else { !gate.is_closed() };
+                let power_switch = &self.options.power_switch;
+                let passes = if counts { power_switch.pass() } else { !power_switch.is_closed() };
                 if passes { self.deliver(flight, event.time) } else { Vec::new() }
             }
         }
@@ -711,11 +711,11 @@ impl Transport for SimEndpoint {
         self.net.wake.notify_one();
     }
 
-    fn configure(&self, incarnation: Incarnation, roll: &Roll) {
+    fn configure(&self, incarnation: Incarnation, member_list: &MemberList) {
         let mut state = self.net.state.lock();
         let now = self.net.now();
         let Some(own) = self.own(&mut state) else { return };
-        roll.nodes.keys().filter(|node| **node != self.node).for_each(|node| _ = own.answers.entry(*node).or_default());
+        member_list.nodes.keys().filter(|node| **node != self.node).for_each(|node| _ = own.answers.entry(*node).or_default());
         if std::mem::replace(&mut own.incarnation, incarnation) != incarnation {
             let pairs: Vec<_> = state.pairs.keys().filter(|(a, b)| *a == self.node || *b == self.node).copied().collect();
             pairs.into_iter().for_each(|pair| state.break_pair(pair, now, false));

@@ -19,8 +19,8 @@ use crate::raft::{Quorum, RaftCore, RaftTiming, RaftWire, Work, digest};
 use crate::store::{Batch, Store, StoreError};
 use cluster::config::{Applied, Command, Config};
 use cluster::ids::{Epoch, Incarnation, NodeId};
+use cluster::member_list::{MemberList, PeerAddr};
 use cluster::node::{Cluster, Findings, Layer, LostState, Obstacle, ProposeError, Role, View};
-use cluster::roll::{PeerAddr, Roll};
 use cluster::shell::clock::Clock;
 use cluster::time::Instant;
 use cluster::transport::{Channel, Message, Peer, PeerWatcher, Receiver, Transport};
@@ -413,9 +413,9 @@ impl Shared {
     }
 
     fn configure_transport(&self, config: &Config) {
-        let roll = if config.nodes.is_empty() { Roll::from(self.peers.clone()) } else { Roll::from(config) };
+        let member_list = if config.nodes.is_empty() { MemberList::from(self.peers.clone()) } else { MemberList::from(config) };
         let incarnation = self.membership.lock().incarnation();
-        self.transport.configure(incarnation, &roll);
+        self.transport.configure(incarnation, &member_list);
         // New peers have not answered yet. Membership must know that before it asks to enter.
         self.show_paths();
     }

@@ -9,7 +9,7 @@
 //! Excludes: which peers a node accepts (`transport`), the join protocol (`join`).
 
 use cluster::ids::{NodeId, hex};
-use cluster::roll::PeerAddr;
+use cluster::member_list::PeerAddr;
 use cluster::shell::transport::{TlsIdentity, key_of, node_name};
 use cluster::{Timing, VecMap};
 use rcgen::{

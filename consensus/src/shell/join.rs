@@ -15,8 +15,8 @@ use super::identity::{Contact, Identity, IdentityError, JoinToken, NodeKey, Proo
 use super::state::{NewState, StateError};
 use cluster::config::{Applied, Command, Config, Level};
 use cluster::ids::NodeId;
+use cluster::member_list::{MemberList, PeerAddr};
 use cluster::node::{Cluster, ProposeError};
-use cluster::roll::{PeerAddr, Roll};
 use cluster::shell::clock::unix_seconds;
 use cluster::shell::transport::{ALPN_JOIN, JoinHandler, certificate_of, guest_config, key_of, node_name};
 use cluster::{BoxFuture, Timing, VecMap};
@@ -158,7 +158,7 @@ impl JoinServer {
             return too_old(&name);
         }
         tracing::info!("{name} at {addr} joins as {node}");
-        let (cluster_name, members) = (view.config.name.clone(), Roll::from(&*view.config).nodes);
+        let (cluster_name, members) = (view.config.name.clone(), MemberList::from(&*view.config).nodes);
         Answer::Welcome(Box::new(Welcome { node, cluster_name, timing: self.timing, members }))
     }
 }

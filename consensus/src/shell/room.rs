@@ -7,7 +7,7 @@
 //!   be able to exit.
 
 use bytes::Bytes;
-use cluster::unflushed::{Unflushed, is_no_room};
+use cluster::unflushed::{Unflushed, is_no_space};
 use cluster::watch;
 use nix::fcntl::{FallocateFlags, fallocate};
 use parking_lot::Mutex;
@@ -79,7 +79,7 @@ impl PatientFile {
         let mut waited = false;
         loop {
             match call() {
-                Err(error) if is_no_room(&error) && self.room.is_patient.load(Ordering::Acquire) => {
+                Err(error) if is_no_space(&error) && self.room.is_patient.load(Ordering::Acquire) => {
                     self.room.tell(Some(error.to_string()));
                     waited = true;
                     std::thread::sleep(PAUSE);

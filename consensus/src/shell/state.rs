@@ -21,7 +21,7 @@ use crate::raft::refound::{is_outdated, newest, others_vote};
 use crate::store::{Batch, Store, StoreError};
 use cluster::config::{Applied, Command, Config};
 use cluster::ids::{Incarnation, NodeId};
-use cluster::roll::{PeerAddr, Roll};
+use cluster::member_list::{MemberList, PeerAddr};
 use cluster::{Timing, VecMap};
 use nix::fcntl::{Flock, FlockArg};
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -238,10 +238,10 @@ impl StateDir {
             return Err(StateError::Forgotten(dir.to_owned()));
         }
         tracing::warn!("this node has lost its copy of the cluster's state: it asks the other nodes to admit it as a new voter");
-        let mut roll = Roll::default();
-        known.as_ref().into_iter().chain(kept).for_each(|config| roll.learn(&Roll::from(config)));
-        if roll.next > 0 {
-            self.peers = roll.nodes;
+        let mut member_list = MemberList::default();
+        known.as_ref().into_iter().chain(kept).for_each(|config| member_list.learn(&MemberList::from(config)));
+        if member_list.next > 0 {
+            self.peers = member_list.nodes;
         } else if self.peers.is_empty() {
             return Err(StateError::Alone(dir.to_owned()));
         }

@@ -12,7 +12,7 @@ use crate::store::{Saved, Store};
 use cluster::config::Config;
 use cluster::ids::NodeId;
 use cluster::shell::transport::{QuicOptions, QuicTransport};
-use cluster::{BoxFuture, Channel, Message, Peer, Receiver, Roll, Transport, VecMap};
+use cluster::{BoxFuture, Channel, MemberList, Message, Peer, Receiver, Transport, VecMap};
 use parking_lot::Mutex;
 use std::fs::File;
 use std::net::SocketAddr;
@@ -82,7 +82,7 @@ impl Survivor {
             let options = QuicOptions { me, incarnation, listen, identity: identity.tls(), join: None, timing: identity.timing };
             let (transport, heard) = (QuicTransport::start(options).await?, Arc::new(Heard::default()));
             transport.register(Channel::Raft, heard.clone());
-            transport.configure(incarnation, &Roll::from(&self.config));
+            transport.configure(incarnation, &MemberList::from(&self.config));
             let inquiry = Message::new(postcard::to_allocvec(&RaftWire::Inquiry).map_err(std::io::Error::other)?);
             for _ in 0..INQUIRIES {
                 let silent: Vec<&NodeId> = nodes.iter().filter(|node| !heard.0.lock().contains_key(node)).collect();

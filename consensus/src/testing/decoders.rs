@@ -11,7 +11,7 @@ use crate::store::{Hard, LogEntry, SnapshotData};
 use cluster::config::stored::encode_2;
 use cluster::testing::decoders::{config, inspect};
 use cluster::testing::fuzz::{Decoder, decode, encode, ones, variants};
-use cluster::{Command, Config, Incarnation, Instant, NodeId, Roll, Timing};
+use cluster::{Command, Config, Incarnation, Instant, MemberList, NodeId, Timing};
 use protobuf::Message as _;
 use raft::eraftpb;
 use std::path::Path;
@@ -22,7 +22,7 @@ type Stored = (Hard, SnapshotData, LogEntry);
 pub fn all() -> Vec<Decoder> {
     let create = Command::FsCreate { name: "new".into(), uuid: [1; 16], copies: 2, blocks: None };
     let requests = variants().chain([create]).map(|command| encode(&Request { command, ..ones() }));
-    let members = Roll::from(&ones::<Config>()).nodes;
+    let members = MemberList::from(&ones::<Config>()).nodes;
     vec![
         Decoder::new("raft", raft_message, variants().skip(1).chain([raft_sample()]).map(|wire| encode(&wire))),
         Decoder::new("entry", entry, requests),
@@ -124,7 +124,7 @@ fn identity(body: &[u8]) -> Option<()> {
     let path = Path::new("identity");
     // Without the seal, the input exercises the checks of the header.
     let identity = state::decode_identity(body, path).or_else(|_| state::decode_identity(&state::seal(body), path)).ok()?;
-    let _ = (identity.key_hash(), identity.tls(), identity.timing.check(), Roll::from(identity.members));
+    let _ = (identity.key_hash(), identity.tls(), identity.timing.check(), MemberList::from(identity.members));
     Some(())
 }
 

@@ -6,7 +6,7 @@ use cluster::Timing;
 use cluster::gauge::PacketLoss;
 use cluster::shell::transport::{QuicOptions, QuicTransport, TlsIdentity, key_of};
 use cluster::transport::{PathFault, PeerWatcher};
-use cluster::{Channel, Epoch, Incarnation, Message, NodeId, Peer, PeerAddr, Receiver, Roll, Transport, VecMap};
+use cluster::{Channel, Epoch, Incarnation, MemberList, Message, NodeId, Peer, PeerAddr, Receiver, Transport, VecMap};
 use consensus::testing::certificates::{self, Authority};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -325,15 +325,15 @@ async fn a_refusing_peer_is_retried_slowly() {
 }
 
 /// A roll with these members.
-fn roll(nodes: &[&Node], next: u32) -> Roll {
-    Roll { epoch: Epoch(1), nodes: nodes.iter().map(|n| (n.transport.local(), n.addr.clone())).collect(), next }
+fn member_list(nodes: &[&Node], next: u32) -> MemberList {
+    MemberList { epoch: Epoch(1), nodes: nodes.iter().map(|n| (n.transport.local(), n.addr.clone())).collect(), next }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_with_other_keys_are_refused() {
     let (mut a, b) = (start(1).await, start(2).await);
     let mut forged = start(2).await;
-    let members = roll(&[&a, &b], 3);
+    let members = member_list(&[&a, &b], 3);
     a.transport.configure(Incarnation(1), &members);
     forged.transport.configure(Incarnation(1), &members);
     // The first message travels over QUIC, the second over TCP.
@@ -350,8 +350,8 @@ async fn certificates_with_other_keys_are_refused() {
 async fn peers_refresh_outdated_rolls() {
     let (mut a, b, c) = (start(1).await, start(2).await, start(3).await);
     // Node 1 was away when node 3 joined.
-    a.transport.configure(Incarnation(1), &roll(&[&a, &b], 3));
-    let all = roll(&[&a, &b, &c], 4);
+    a.transport.configure(Incarnation(1), &member_list(&[&a, &b], 3));
+    let all = member_list(&[&a, &b, &c], 4);
     b.transport.configure(Incarnation(1), &all);
     c.transport.configure(Incarnation(1), &all);
     c.transport.send(NodeId(1), Channel::Token, Message::new("new here"));
@@ -364,7 +364,7 @@ async fn removed_nodes_learn_of_their_removal() {
     introduce(&[&a, &b]);
     b.transport.send(NodeId(1), Channel::Token, Message::new("hello"));
     assert_eq!(next(&mut a).await, Event::Message(NodeId(2), Incarnation(1), Message::new("hello")));
-    let removed = Roll { epoch: Epoch(2), ..roll(&[&a], 3) };
+    let removed = MemberList { epoch: Epoch(2), ..member_list(&[&a], 3) };
     a.transport.configure(Incarnation(1), &removed);
     // The node is refused even on a connection that is already open.
     b.transport.send(NodeId(1), Channel::Lock, Message::new("let me in"));

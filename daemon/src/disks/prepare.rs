@@ -210,9 +210,9 @@ fn make_file(path: &Path, size: u64, sparse: bool, tell: &Tell) -> Result<(), St
 fn reserve(file: &File, path: &Path, size: u64) -> Result<bool, String> {
     let failed = |e: io::Error| e.to_string();
     let has = file.metadata().map_err(failed)?.blocks() * 512;
-    let room = nix::sys::statvfs::statvfs(path.parent().unwrap_or(Path::new("/"))).map_err(|e| failed(e.into()))?;
+    let free_space = nix::sys::statvfs::statvfs(path.parent().unwrap_or(Path::new("/"))).map_err(|e| failed(e.into()))?;
     #[allow(clippy::useless_conversion, reason = "the types differ between machines")]
-    let free = u64::from(room.blocks_available()).saturating_mul(room.fragment_size().into());
+    let free = u64::from(free_space.blocks_available()).saturating_mul(free_space.fragment_size().into());
     let no_room = || {
         let (free, need) = (human(free), human(size.saturating_sub(has)));
         format!("its file system has {free} free, but the file needs {need}; choose a smaller size, or add --sparse")

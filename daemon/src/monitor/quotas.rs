@@ -75,7 +75,7 @@ impl Quotas {
 
     pub(super) async fn fullest(&self, node: &Arc<Node>) -> Fullest {
         let (config, until, mut fullest) = (node.config(), Instant::now() + MONITOR_WAIT, Fullest::new());
-        let counted = config.filesystems.iter().filter(|(id, _)| config.snapshots_of(**id).ledger.is_some());
+        let counted = config.filesystems.iter().filter(|(id, _)| config.snapshots_of(**id).quota_file.is_some());
         for (name, state) in Vec::from_iter(counted.map(|(id, fs)| (&fs.name, self.renew(node, *id, &fs.name)))) {
             fullest.extend(newest(state, until, AGE_MAX).await.map(|reading| (name.clone(), reading.fullest.clone())));
         }
@@ -89,7 +89,8 @@ impl Quotas {
         is_meant: &(dyn Fn(&str) -> bool + Sync),
     ) -> Vec<(FsId, String, Vec<QuotaStatus>)> {
         let (config, until, mut all) = (node.config(), Instant::now() + MONITOR_WAIT, Vec::new());
-        let meant = config.filesystems.iter().filter(|(id, fs)| is_meant(&fs.name) && config.snapshots_of(**id).ledger.is_some());
+        let meant =
+            config.filesystems.iter().filter(|(id, fs)| is_meant(&fs.name) && config.snapshots_of(**id).quota_file.is_some());
         for (id, name, state) in Vec::from_iter(meant.map(|(id, fs)| (*id, &fs.name, self.renew(node, *id, &fs.name)))) {
             let reading = newest(state, until, AGE_MAX).await;
             all.extend(reading.and_then(|reading| Some((id, name.clone(), reading.accounts.as_ref().ok()?.directories()))));
@@ -110,7 +111,7 @@ impl Quotas {
         let Some((id, _)) = config.fs_named(name) else { bail!("there is no such file system; see 'pulsar fs list'") };
         let list =
             |accounts: &Accounts| accounts.of_user(peer.uid, &peer.groups, mounts.iter().any(|mount| mount.fs == name), only);
-        if config.snapshots_of(id).ledger.is_none() {
+        if config.snapshots_of(id).quota_file.is_none() {
             return Ok(list(&Accounts::default()));
         }
         let reading = newest(self.renew(node, id, name), Instant::now() + USER_WAIT, 2 * FRESH).await;

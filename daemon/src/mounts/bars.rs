@@ -103,8 +103,8 @@ impl MountBars {
             let mut found = self.found.lock();
             groups.iter().filter_map(|(_, group)| units::unit_of(group)).for_each(|unit| found.sightings.add(unit));
             found.refused.retain(|_, at| begun.saturating_sub(*at) < REFUSAL);
-            let room = REFUSED_MAX.saturating_sub(found.refused.len());
-            found.refused.extend(groups.into_iter().take(room).map(|group| (group, begun)));
+            let free_space = REFUSED_MAX.saturating_sub(found.refused.len());
+            found.refused.extend(groups.into_iter().take(free_space).map(|group| (group, begun)));
             found.replace(begun, programs);
         })
         .await;

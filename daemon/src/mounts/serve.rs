@@ -2,7 +2,7 @@
 
 use super::holder::MountHolder;
 use super::{Mounts, Remembered, Source, crash, stop, table};
-use cluster::config::{Cut, Level, Work};
+use cluster::config::{Level, SnapshotPoint, Work};
 use fs::FileSystem;
 use fuse::{EnableFlags, HiddenRoot, Ledger, MountHandle, Remains, ServeOptions};
 use linux::mounts::Mounted;
@@ -158,7 +158,7 @@ impl Mounts {
         dir: &Path,
         options: &[String],
         session: &Session,
-        pinned: Option<Cut>,
+        pinned: Option<SnapshotPoint>,
     ) -> Outcome<ServeOptions> {
         let (keepers, options) = (self.keepers.clone(), table::MountOptions::parse(options, true)?.parsed);
         Ok(ServeOptions {

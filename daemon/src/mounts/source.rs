@@ -1,6 +1,6 @@
 //! The source of a mount: a file system (`data`), or one of its snapshots (`data@NAME`).
 
-use cluster::config::Cut;
+use cluster::config::SnapshotPoint;
 use node::Node;
 use node::failure::{Failure, Outcome};
 
@@ -20,7 +20,7 @@ impl<'a> Source<'a> {
     }
 
     /// The number of the snapshot that has the name now.
-    pub(super) async fn pin(self, node: &Node) -> Outcome<Option<Cut>> {
+    pub(super) async fn pin(self, node: &Node) -> Outcome<Option<SnapshotPoint>> {
         let Source { fs, snapshot: Some(name) } = self else { return Ok(None) };
         let opened = node.filesystem(fs).await?.1;
         // Another node may have taken the snapshot just now.

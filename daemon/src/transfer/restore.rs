@@ -59,7 +59,7 @@ impl Opened {
         let usage = self.fs.disk().usage().await.context(unknown)?;
         // A full file system needs a restore most. Half of the last blocks must remain for removals.
         let spare = usage.for_removals.min(usage.free) / 2;
-        if !self.fs.disk().has_room(plan.counts.blocks.saturating_sub(spare)).await.context(unknown)? {
+        if !self.fs.disk().has_space(plan.counts.blocks.saturating_sub(spare)).await.context(unknown)? {
             let free = usage.available() + spare;
             let (needed, free, name) = (human(plan.counts.blocks * BLOCK), human(free * BLOCK), &self.name);
             let save = if order.saves { "Add --no-save, which gives up the present. Or restore" } else { "Restore" };

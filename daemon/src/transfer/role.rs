@@ -172,14 +172,14 @@ impl Opened {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cluster::config::{Cut, Origin, Replica, Title};
+    use cluster::config::{Origin, Replica, SnapshotPoint, Title};
 
     fn with(role: Option<Role>, origins: &[Origin]) -> Snapshots {
         let mut all = Snapshots::default();
         for (number, origin) in (1..).zip(origins) {
             all.add(0, Title { name: number.to_string(), uuid: [number; 16], taken: 0, origin: origin.clone() });
         }
-        (all.sites.role, all.sites.since) = (role, Cut(1));
+        (all.sites.role, all.sites.since) = (role, SnapshotPoint(1));
         all
     }
 

@@ -159,7 +159,7 @@ impl Runner<'_> {
 
     async fn take_snapshot(&self) -> Outcome<Snapshot> {
         if self.urge == Urge::Timetable {
-            self.require_room().await?;
+            self.require_space().await?;
         }
         self.meter.set("taking a snapshot", 0, 0);
         self.fs.take_dated("replica", Origin::Replication(self.target.into())).await
@@ -227,7 +227,7 @@ impl Runner<'_> {
 
     /// A file system that has filled without a snapshot has kept no blocks for removals, so nobody could empty it under a first one.
     /// One with a snapshot must run, because only that frees its removed files.
-    async fn require_room(&self) -> Outcome<()> {
+    async fn require_space(&self) -> Outcome<()> {
         let usage = self.fs.fs.disk().usage().await.context(|| "the free space is unknown".into())?;
         if !usage.is_partial && usage.for_removals == 0 && usage.free < FREE_MIN.0.min(usage.blocks / FREE_MIN.1) {
             bail!("the source is full; remove some files");

@@ -16,12 +16,12 @@
 mod beyond;
 mod copy;
 mod early;
+mod free_space;
 mod parts;
 mod point_back;
 mod put;
 mod read;
 mod resize;
-mod room;
 mod window;
 mod write;
 

@@ -72,7 +72,7 @@ use crate::store::format::{FEATURES_KNOWN, Superblock, Time};
 use crate::store::inode::{Attributes, Ino, Inode, Parent};
 use crate::store::transaction::{Source, Transaction};
 use bytes::Bytes;
-use cluster::config::Cut;
+use cluster::config::SnapshotPoint;
 use cluster::{BlockNo, BoxFuture, MirrorId};
 use handles::Names;
 use parking_lot::Mutex;
@@ -159,7 +159,7 @@ pub struct State {
     pub(crate) shares: crate::store::shares::Shares,
     receivers: crate::store::receivers::Receivers,
     /// The snapshots that were read last, the newest at the end.
-    pub(crate) views: Mutex<Vec<(Cut, Arc<FileSystem>)>>,
+    pub(crate) views: Mutex<Vec<(SnapshotPoint, Arc<FileSystem>)>>,
     /// Set if this is a snapshot. Nothing changes there, so a name without its inode is damage.
     pub(crate) is_snapshot: OnceLock<()>,
     /// Called when an inode has lost its last name.

@@ -90,15 +90,15 @@ impl FileSystem {
         let mut fetched = Fetched { cold: self.fetch_inodes(&dirs, Mode::Shared).await?, ..Fetched::default() };
         let mut inodes = Vec::new();
         for &place in &wave.places {
-            let room = wave.names_max.saturating_sub(fetched.names);
+            let free_space = wave.names_max.saturating_sub(fetched.names);
             // The directory may be gone or damaged. The program finds that out by itself.
-            let names = if room > 0 { self.names_from(place, room).await.unwrap_or_default() } else { Vec::new() };
+            let names = if free_space > 0 { self.names_from(place, free_space).await.unwrap_or_default() } else { Vec::new() };
             let entries = names.iter().flat_map(|name| name.candidates.last());
             let is_needed = |entry: &&Entry| wave.need > Need::Names || entry.kind == FileKind::Directory;
             inodes.extend(entries.clone().filter(is_needed).map(|entry| entry.ino));
             fetched.names += names.len();
             fetched.next.extend(entries.filter(|entry| entry.kind == FileKind::Directory).map(|entry| ((entry.ino, 0), false)));
-            if names.len() >= room {
+            if names.len() >= free_space {
                 fetched.next.push(((place.0, names.last().map_or(place.1, |name| name.position)), true));
             }
         }

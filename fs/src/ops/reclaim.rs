@@ -306,14 +306,14 @@ impl FileSystem {
                 result => return result,
             };
             portions += u32::from(lack == FsError::OverQuota);
-            if portions > PORTIONS_MAX || !Box::pin(self.make_room(&mut replaced)).await {
+            if portions > PORTIONS_MAX || !Box::pin(self.make_space(&mut replaced)).await {
                 return Err(lack);
             }
         }
     }
 
     /// Frees some removed files, or once all that a rename has replaced. Returns false if there were none.
-    async fn make_room(&self, replaced: &mut bool) -> bool {
+    async fn make_space(&self, replaced: &mut bool) -> bool {
         // A large file is freed in batches, and the first one may be enough.
         if timeout(PORTION, self.free_removed()).await.unwrap_or(true) {
             return true;

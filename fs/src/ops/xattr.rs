@@ -141,12 +141,12 @@ pub(crate) async fn expected_flags(source: Source<'_>, inode: &Inode) -> Result<
 }
 
 /// Encodes the attributes for the inode (the smallest ones, as many as fit) and those for the chain.
-fn place(attributes: &Attributes, room: usize) -> (Vec<u8>, Vec<u8>) {
+fn place(attributes: &Attributes, free_space: usize) -> (Vec<u8>, Vec<u8>) {
     let mut order: Vec<(&Vec<u8>, &Bytes)> = attributes.iter().collect();
     order.sort_by_key(|(name, value)| name.len() + value.len());
     let (mut inline, mut stream) = (Vec::new(), Vec::new());
     for (name, value) in order {
-        let fits = inline.len() + RECORD_HEAD + name.len() + value.len() <= room;
+        let fits = inline.len() + RECORD_HEAD + name.len() + value.len() <= free_space;
         encode(name, value, if fits && stream.is_empty() { &mut inline } else { &mut stream });
     }
     (inline, stream)

@@ -2,7 +2,7 @@
 //!
 //! The nodes keep their changes after the cut apart. So each account is the count plus these changes, and a repeated count is harmless.
 
-use super::ledger::{Account, Ledger};
+use super::quota_file::{Account, Ledger};
 use crate::charges::{Amount, Payer, Who};
 use crate::error::{FsError, Result};
 use crate::ops::FileSystem;
@@ -25,9 +25,9 @@ impl FileSystem {
     /// Makes the ledger call for a count.
     pub fn call_for_count(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
-            ledger.call_for_count().await?;
-            ledger.save().await
+            let mut quota_file = Ledger::open(self, Mode::Exclusive).await?;
+            quota_file.call_for_count().await?;
+            quota_file.save().await
         })
     }
 
@@ -59,12 +59,12 @@ impl FileSystem {
             );
             accounts.extend(sums);
             for some in Vec::from_iter(accounts).chunks(REQUEST_INODES) {
-                let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
+                let mut quota_file = Ledger::open(self, Mode::Exclusive).await?;
                 if self.disk().snapshots().counting() != Some(snapshot.number) {
                     return Err(FsError::Again);
                 }
                 for (who, counted) in some {
-                    let mut account: Account = ledger.account(*who).await?;
+                    let mut account: Account = quota_file.account(*who).await?;
                     // A later count has overtaken this one, and has ended.
                     if account.recent.0 > snapshot.number {
                         return Err(FsError::Again);
@@ -72,16 +72,16 @@ impl FileSystem {
                     let is_recent = account.recent.0 == snapshot.number && !planted::is(Bug::CountDropsRecent);
                     account.used = if is_recent { *counted + account.recent.1 } else { *counted };
                     account.shares.retain(|(holder, _)| !had_ended(*holder));
-                    ledger.set(*who, &account).await?;
+                    quota_file.set(*who, &account).await?;
                 }
-                ledger.save().await?;
+                quota_file.save().await?;
             }
-            let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
-            let closing = if planted::is(Bug::ClosesLaterSlots) { ledger.slots().await? } else { slots.to_vec() };
+            let mut quota_file = Ledger::open(self, Mode::Exclusive).await?;
+            let closing = if planted::is(Bug::ClosesLaterSlots) { quota_file.slots().await? } else { slots.to_vec() };
             for slot in closing.into_iter().filter(|slot| had_ended(*slot) || planted::is(Bug::ClosesLaterSlots)) {
-                ledger.set_slot(slot, false).await?;
+                quota_file.set_slot(slot, false).await?;
             }
-            ledger.save().await
+            quota_file.save().await
         })
     }
 

@@ -4,7 +4,7 @@
 //! - An account stays while a snapshot has its directory, because a restore brings the quota back.
 //! - The account with the highest number stays. So no number returns, and no fence of a tenancy meets a new project.
 
-use super::ledger::{Account, Ledger};
+use super::quota_file::{Account, Ledger};
 use crate::charges::{Amount, Who};
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, load_even_removed};
@@ -57,16 +57,16 @@ impl FileSystem {
     pub fn forget_projects<'a>(&'a self, dead: &'a BTreeSet<u32>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             loop {
-                let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
-                let unused = unused(ledger.accounts().await?).into_iter().map(|(id, _)| id);
+                let mut quota_file = Ledger::open(self, Mode::Exclusive).await?;
+                let unused = unused(quota_file.accounts().await?).into_iter().map(|(id, _)| id);
                 let some = Vec::from_iter(unused.filter(|id| dead.contains(id)).take(PORTION));
                 if some.is_empty() {
                     return Ok(());
                 }
                 for id in some {
-                    ledger.set(Who::Project(id), &Account::default()).await?;
+                    quota_file.set(Who::Project(id), &Account::default()).await?;
                 }
-                ledger.save().await?;
+                quota_file.save().await?;
             }
         })
     }

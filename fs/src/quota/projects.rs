@@ -2,7 +2,7 @@
 //!
 //! A walk marks each directory before it lists it. So new inodes inherit the mark, and a rename can hide a name only for one pass.
 
-use super::ledger::{Account, Ledger, Project};
+use super::quota_file::{Account, Ledger, Project};
 use crate::charges::{DEPTH_MAX, Who};
 use crate::error::{FsError, Result};
 use crate::ops::{Detail, FileSystem, Locks};
@@ -103,22 +103,22 @@ impl FileSystem {
         Box::pin(async move {
             let inode = self.inode(dir).await?;
             self.require_no_tenant(inode.project)?;
-            let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
+            let mut quota_file = Ledger::open(self, Mode::Exclusive).await?;
             let mut inner_depth = 0;
             let mut id = 1;
-            for (who, _) in ledger.accounts().await? {
+            for (who, _) in quota_file.accounts().await? {
                 let Who::Project(other) = who else { continue };
-                let chain = ledger.chain(other).await?;
+                let chain = quota_file.chain(other).await?;
                 inner_depth = chain.iter().position(|(who, _)| *who == Who::Project(inode.project)).unwrap_or(0).max(inner_depth);
                 id = other + 1;
             }
             // All projects beside the new one might lie below it.
-            if ledger.chain(inode.project).await?.len() + inner_depth >= DEPTH_MAX {
+            if quota_file.chain(inode.project).await?.len() + inner_depth >= DEPTH_MAX {
                 return Err(FsError::Invalid("quotas nest at most 30 deep"));
             }
             let project = Project { dir, generation: inode.generation, parent: inode.project, ..Project::default() };
-            ledger.set(Who::Project(id), &Account { project: Some(project), ..Account::default() }).await?;
-            ledger.save().await.map(|()| id)
+            quota_file.set(Who::Project(id), &Account { project: Some(project), ..Account::default() }).await?;
+            quota_file.save().await.map(|()| id)
         })
     }
 
@@ -134,17 +134,17 @@ impl FileSystem {
     }
 
     async fn change_project(&self, id: u32, change: &(dyn Fn(&mut Account, &mut Project) + Sync)) -> Result<()> {
-        let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
-        let mut account = ledger.account(Who::Project(id)).await?;
+        let mut quota_file = Ledger::open(self, Mode::Exclusive).await?;
+        let mut account = quota_file.account(Who::Project(id)).await?;
         let mut project = account.project.ok_or(FsError::Stale)?;
         let parent = project.parent;
         change(&mut account, &mut project);
         if project.parent != parent && account.used.files != 0 {
             // Its use moves to other accounts, although no inode changes.
-            ledger.call_for_count().await?;
+            quota_file.call_for_count().await?;
         }
-        ledger.set(Who::Project(id), &Account { project: Some(project), ..account }).await?;
-        ledger.save().await
+        quota_file.set(Who::Project(id), &Account { project: Some(project), ..account }).await?;
+        quota_file.save().await
     }
 
     /// Finishes all markings. Only one caller may do that at a time.

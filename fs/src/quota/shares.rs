@@ -2,7 +2,7 @@
 //!
 //! Excludes: how a commit spends them (`store::shares`).
 
-use super::ledger::{Account, Ledger, Limit};
+use super::quota_file::{Account, Ledger, Limit};
 use crate::charges::{Amount, Demand, Transfer, Who};
 use crate::error::{FsError, Result};
 use crate::ops::FileSystem;
@@ -125,65 +125,65 @@ impl FileSystem {
     }
 
     async fn visit_ledger(&self, demand: &Demand) -> Result<Visit> {
-        let _turn = self.shares.turn.lock().await;
+        let _exclusive = self.shares.turn.lock().await;
         // Another operation may have got enough meanwhile.
         if self.shares.state.lock().follow(self.disk().life()).cover(demand)?.is_some() {
             return Ok(Visit::Covered);
         }
-        let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
-        let (ino, life, mut parents) = (ledger.ino(), ledger.life, BTreeMap::new());
+        let mut quota_file = Ledger::open(self, Mode::Exclusive).await?;
+        let (ino, life, mut parents) = (quota_file.ino(), quota_file.life, BTreeMap::new());
         for Transfer(payer, _) in &demand.transfers {
-            let chain = ledger.chain(payer.project).await?.into_iter();
+            let chain = quota_file.chain(payer.project).await?.into_iter();
             parents.extend(chain.map(|(who, account)| (who, account.project.unwrap_or_default().parent)));
         }
         self.shares.state.lock().follow(life).slot = Some(Instant::now());
-        ledger.set_slot(life, true).await?;
-        let nodes = ledger.slots().await?.len() as i64;
+        quota_file.set_slot(life, true).await?;
+        let nodes = quota_file.slots().await?.len() as i64;
         let (mut grants, mut short, mut is_taken) = (Vec::new(), Vec::new(), true);
         for (who, need) in demand.changes(|project| parents.get(&Who::Project(project)).copied()).unwrap_or_default() {
             let unsettled = {
                 let mut state = self.shares.state.lock();
                 let local = state.accounts.entry(who).or_default();
-                if local.terms.is_some_and(|(room, _)| !need.exceeds(room)) {
+                if local.terms.is_some_and(|(free_space, _)| !need.exceeds(free_space)) {
                     continue;
                 }
                 local.terms = None;
                 local.unsettled
             };
-            let mut account = ledger.account(who).await?;
+            let mut account = quota_file.account(who).await?;
             account.settle(life, unsettled);
             // A successor must not wait for the count. Until that ends, the account can exceed its limit by these shares.
             if matches!(who, Who::Project(id) if self.disk().snapshots().tenancies.is_alone(life.0, id)) {
                 account.shares.retain(|(holder, _)| !self.disk().has_ended(*holder));
             }
-            let limit = ledger.limit_of(who, &account).await?;
-            let room = account.grant(life, limit, need, nodes);
-            if demand.is_limited && need.exceeds(room) {
+            let limit = quota_file.limit_of(who, &account).await?;
+            let free_space = account.grant(life, limit, need, nodes);
+            if demand.is_limited && need.exceeds(free_space) {
                 short.push(who);
                 is_taken &= !need.exceeds(limit.as_amount() - account.used);
             }
-            ledger.set(who, &account).await?;
-            grants.push((who, unsettled, room));
+            quota_file.set(who, &account).await?;
+            grants.push((who, unsettled, free_space));
         }
-        self.commit_settled(ledger, grants.iter().map(|(who, unsettled, _)| (*who, *unsettled)).collect()).await?;
+        self.commit_settled(quota_file, grants.iter().map(|(who, unsettled, _)| (*who, *unsettled)).collect()).await?;
         self.flush_ledger(ino, life).await?;
         let mut state = self.shares.state.lock();
         if state.life != life {
             return Err(DiskError::Lost.into());
         }
-        for (who, _, room) in grants {
+        for (who, _, free_space) in grants {
             if is_taken || !short.contains(&who) {
                 state.refused.remove(&who);
             }
-            state.accounts.entry(who).or_default().terms = Some((room, parents.get(&who).copied().unwrap_or(0)));
+            state.accounts.entry(who).or_default().terms = Some((free_space, parents.get(&who).copied().unwrap_or(0)));
         }
         Ok(if short.is_empty() { Visit::Covered } else { Visit::Short(short, is_taken) })
     }
 
     /// No await lies between the commit and its note in memory, so a cancelled call settles nothing twice.
-    async fn commit_settled(&self, ledger: Ledger<'_>, settled: Vec<(Who, Unsettled)>) -> Result<()> {
-        let life = ledger.life;
-        ledger.commit().await?;
+    async fn commit_settled(&self, quota_file: Ledger<'_>, settled: Vec<(Who, Unsettled)>) -> Result<()> {
+        let life = quota_file.life;
+        quota_file.commit().await?;
         let mut state = self.shares.state.lock();
         if state.life == life {
             settled.into_iter().for_each(|(who, part)| state.settled(who, part));
@@ -194,17 +194,18 @@ impl FileSystem {
     /// Writes the changes of some accounts into the ledger. An account without terms loses its share, and this node forgets it.
     async fn settle_accounts(&self, accounts: Vec<Who>) -> Result<()> {
         for some in accounts.chunks(PORTION) {
-            let (mut ledger, mut settled) = (Ledger::open(self, Mode::Exclusive).await?, Vec::new());
+            let (mut quota_file, mut settled) = (Ledger::open(self, Mode::Exclusive).await?, Vec::new());
             for who in some {
-                let local = self.shares.state.lock().follow(ledger.life).accounts.get(who).map(|own| (own.unsettled, own.terms));
+                let local =
+                    self.shares.state.lock().follow(quota_file.life).accounts.get(who).map(|own| (own.unsettled, own.terms));
                 let Some((unsettled, terms)) = local else { continue };
-                let mut account = ledger.account(*who).await?;
-                let rest = account.settle(ledger.life, unsettled).filter(|_| terms.is_some());
-                account.shares.extend(rest.map(|rest| (ledger.life, rest)));
-                ledger.set(*who, &account).await?;
+                let mut account = quota_file.account(*who).await?;
+                let rest = account.settle(quota_file.life, unsettled).filter(|_| terms.is_some());
+                account.shares.extend(rest.map(|rest| (quota_file.life, rest)));
+                quota_file.set(*who, &account).await?;
                 settled.push((*who, unsettled));
             }
-            self.commit_settled(ledger, settled).await?;
+            self.commit_settled(quota_file, settled).await?;
         }
         self.shares.state.lock().accounts.retain(|who, local| local.terms.is_some() || accounts.binary_search(who).is_err());
         Ok(())
@@ -227,7 +228,7 @@ impl FileSystem {
         Box::pin(async move {
             // Another node may wait for the room of the files that this one has removed.
             let _ = tokio::time::timeout(FREEING, self.free_removed()).await;
-            let _turn = self.shares.turn.lock().await;
+            let _exclusive = self.shares.turn.lock().await;
             // A count that has recalled the shares would add the unsettled changes twice.
             self.settle_accounts(self.drop_terms(only)).await.inspect_err(|_| self.shares.state.lock().is_lax = true)
         })
@@ -236,7 +237,7 @@ impl FileSystem {
     /// Settles this node's changes. Closes its slot if it is idle, or if the caller says so. Call this every few seconds.
     pub fn tend_shares(&self, must_close: bool) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            let _turn = self.shares.turn.lock().await;
+            let _exclusive = self.shares.turn.lock().await;
             if std::mem::take(&mut self.shares.state.lock().is_lax) {
                 self.call_for_count().await.inspect_err(|_| self.shares.state.lock().is_lax = true)?;
             }
@@ -254,10 +255,10 @@ impl FileSystem {
             self.settle_accounts(self.drop_terms(None)).await?;
             // The accounts now say what programs have done, and a crash must not undo either.
             let _ = self.disk().flush_quietly(&[FlushTarget::All]).await;
-            let mut ledger = Ledger::open(self, Mode::Exclusive).await?;
-            if ledger.life == life {
-                ledger.set_slot(life, false).await?;
-                ledger.save().await?;
+            let mut quota_file = Ledger::open(self, Mode::Exclusive).await?;
+            if quota_file.life == life {
+                quota_file.set_slot(life, false).await?;
+                quota_file.save().await?;
                 self.shares.state.lock().slot = None;
             }
             Ok(())

@@ -5,7 +5,7 @@ use crate::ops::tests::{ROOT, fresh};
 use crate::planted::{self, Bug};
 use crate::testing::workload::{Workload, seeds};
 use crate::{Caller, FsError, NewNode, RenameFlags, SetAttributes};
-use cluster::config::{Access, Cut, Life, Origin, Standing, Tenancy, Term, Title};
+use cluster::config::{Access, Life, Origin, SnapshotPoint, Standing, Tenancy, Term, Title};
 use cluster::{BLOCK_SIZE, Incarnation, NodeId};
 use parking_lot::Mutex;
 use sld::Kind;
@@ -26,8 +26,8 @@ impl Nodes {
         let (first, nodes) = (fresh(&[blocks]).await, Nodes { all: Arc::default(), recalls: Arc::default() });
         let all = (1..=count).map(|node| nodes.start(&first, Life(NodeId(node), Incarnation(1))));
         *nodes.all.lock() = all.collect();
-        let ledger = first.make_ledger().await.unwrap();
-        first.memory().change_snapshots(|all| all.ledger = Some(ledger.0));
+        let quota_file = first.make_ledger().await.unwrap();
+        first.memory().change_snapshots(|all| all.quota_file = Some(quota_file.0));
         nodes.count(async {}).await;
         nodes
     }
@@ -64,7 +64,7 @@ impl Nodes {
     async fn count(&self, meanwhile: impl Future<Output = ()>) {
         let (fs, lives) = (self.get(0), self.lives());
         let slots = fs.open_slots().await.unwrap();
-        let number = fs.memory().cut(Title { origin: Origin::Count(lives[0]), ..Title::default() });
+        let number = fs.memory().take_snapshot(Title { origin: Origin::Count(lives[0]), ..Title::default() });
         let had_ended = |life: Life| lives.iter().all(|own| own.0 != life.0 || own.1 > life.1);
         let (snapshots, progress) = (fs.disk().snapshots(), &mut |_: &str, _, _| {});
         let ((), counted) =
@@ -73,7 +73,7 @@ impl Nodes {
         self.delete(number).await;
     }
 
-    async fn delete(&self, number: Cut) {
+    async fn delete(&self, number: SnapshotPoint) {
         let fs = self.get(0);
         fs.memory().change_snapshots(|all| all.delete(&[number].into()));
         fs.expire(0, true, &mut |_, _, _| {}).await.unwrap();
@@ -164,7 +164,7 @@ async fn random_operations_overshoot_no_limit() {
                 6..16 => tokio::time::advance(Duration::from_secs(1)).await,
                 16 => nodes.crash(node),
                 17 if nodes.calls_for_count().await => nodes.count(async {}).await,
-                18 => _ = nodes.get(0).memory().cut(Title::default()),
+                18 => _ = nodes.get(0).memory().take_snapshot(Title::default()),
                 _ => {}
             }
             let truth = nodes.truth().await;
@@ -253,8 +253,8 @@ async fn a_full_account_recalls_no_other() {
     assert_eq!(nodes.truth().await[&Who::User(1)].blocks, 50);
     other.memory().record();
     append(&other, calm, 2).await.unwrap();
-    let ledger = Ino(other.disk().snapshots().ledger.unwrap()).object();
-    assert!(other.memory().recorded().iter().flat_map(|op| &op.writes).all(|write| write.object != ledger));
+    let quota_file = Ino(other.disk().snapshots().quota_file.unwrap()).object();
+    assert!(other.memory().recorded().iter().flat_map(|op| &op.writes).all(|write| write.object != quota_file));
 }
 
 #[tokio::test(start_paused = true)]
@@ -366,7 +366,7 @@ async fn a_count_spares_a_later_dead_slot() {
 async fn an_overtaken_count_changes_nothing() {
     let nodes = Nodes::new(1, 256).await;
     let fs = nodes.get(0);
-    fs.memory().cut(Title { origin: Origin::Count(nodes.lives()[0]), ..Title::default() });
+    fs.memory().take_snapshot(Title { origin: Origin::Count(nodes.lives()[0]), ..Title::default() });
     let slow = fs.disk().snapshots().all[0].clone();
     nodes.count(async { _ = file(&fs, 0, fs.root(), "file").await.unwrap() }).await;
     assert_eq!(fs.count(&slow, &[], &|_| false, &mut |_, _, _| {}).await, Err(FsError::Again));
@@ -417,7 +417,7 @@ async fn repairs_mend_the_ledger_and_count_again() {
             file(&fs, uid, root, &uid.to_string()).await.unwrap();
         }
         fs.tend_shares(true).await.unwrap();
-        let owners = [fs.disk().snapshots().ledger.unwrap(), fs.lookup(root, b"7").await.unwrap().ino.0];
+        let owners = [fs.disk().snapshots().quota_file.unwrap(), fs.lookup(root, b"7").await.unwrap().ino.0];
         let image = fs.memory().image().into_iter();
         image
             .filter(|(_, (tag, _))| tag.kind == victim && owners.contains(&tag.owner))
@@ -452,7 +452,7 @@ async fn a_marking_takes_no_space() {
     for name in 0..50 {
         file(&fs, 1, dir, &name.to_string()).await.unwrap();
     }
-    fs.memory().cut(Title::default());
+    fs.memory().take_snapshot(Title::default());
     let before = fs.disk().usage().await.unwrap().free;
     let id = nodes.project(dir).await;
     assert_eq!(nodes.truth().await[&Who::Project(id)].files, 51);
@@ -467,7 +467,7 @@ async fn a_count_sees_the_old_projects() {
     let nodes = Nodes::new(1, 1024).await;
     let (fs, dir) = (nodes.get(0), nodes.dir(nodes.get(0).root(), "dir").await);
     file(&fs, 1, dir, "file").await.unwrap();
-    fs.memory().cut(Title { origin: Origin::Count(nodes.lives()[0]), ..Title::default() });
+    fs.memory().take_snapshot(Title { origin: Origin::Count(nodes.lives()[0]), ..Title::default() });
     nodes.project(dir).await;
     fs.count(&fs.disk().snapshots().all[0], &[], &|_| false, &mut |_, _, _| {}).await.unwrap();
     nodes.require_exact("marked during the count").await;
@@ -506,7 +506,7 @@ async fn a_lost_tenancy_refuses_each_change() {
         let project = nodes.project(dir).await;
         let (inside, outside) = (file(&fs, 0, dir, "f").await.unwrap(), file(&fs, 0, root, "f").await.unwrap());
         append(&fs, inside, 3).await.unwrap();
-        has_snapshot.then(|| fs.memory().cut(Title::default()));
+        has_snapshot.then(|| fs.memory().take_snapshot(Title::default()));
         [0, 1].into_iter().for_each(|node| grant(&nodes.get(node), project, Access::Exclusive));
         let program = |node: usize, ino| {
             let fs = nodes.get(node).for_call(None);
@@ -576,7 +576,7 @@ async fn accounts_go_with_their_last_snapshot() {
         Vec::from_iter(all.filter_map(|(who, _)| if let Who::Project(id @ 1..) = who { Some(id) } else { None }))
     };
     let (live, seen) = (add("live").await, add("seen").await);
-    let cut = fs.memory().cut(Title::default());
+    let snapshot_point = fs.memory().take_snapshot(Title::default());
     let (_, dissolved, last) = (add("gone").await, add("dissolved").await, add("last").await);
     fs.dissolve_project(dissolved).await.unwrap();
     fs.mark_projects(&mut |_, _, _| {}).await.unwrap();
@@ -584,7 +584,7 @@ async fn accounts_go_with_their_last_snapshot() {
         fs.rmdir(&ROOT, root, name.as_bytes()).await.unwrap();
     }
     assert_eq!(left().await, [live, seen, last]);
-    nodes.delete(cut).await;
+    nodes.delete(snapshot_point).await;
     assert_eq!(add("new").await, last + 1);
     assert_eq!(left().await, [live, last + 1]);
     nodes.require_exact("forgotten").await;

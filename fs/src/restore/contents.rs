@@ -6,7 +6,7 @@ use crate::store::history::{History, Place, Record};
 use crate::store::inode::{Body, FileKind, Inode};
 use crate::store::transaction::Source;
 use cluster::BLOCK_SIZE;
-use cluster::config::Cut;
+use cluster::config::SnapshotPoint;
 use sld::Kind;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -53,12 +53,12 @@ async fn runs_of(source: Source<'_>, file: &Inode) -> Result<Vec<Run>> {
 /// A file as a snapshot has it.
 pub(super) struct Old<'a> {
     inode: &'a Inode,
-    snapshot: Cut,
+    snapshot: SnapshotPoint,
     runs: Vec<Run>,
 }
 
 impl<'a> Old<'a> {
-    pub(super) async fn read(view: Source<'_>, inode: &'a Inode, snapshot: Cut) -> Result<Self> {
+    pub(super) async fn read(view: Source<'_>, inode: &'a Inode, snapshot: SnapshotPoint) -> Result<Self> {
         let runs = if inode.kind() == FileKind::File { runs_of(view, inode).await? } else { Vec::new() };
         Ok(Old { inode, snapshot, runs })
     }

@@ -12,7 +12,7 @@ use crate::testing::workload::{Listing, Workload, seeds};
 use crate::transfer::Scope;
 use crate::transfer::record::Path;
 use crate::{FileKind, FsError, NewNode, RenameFlags};
-use cluster::config::Cut;
+use cluster::config::SnapshotPoint;
 
 const POINTS_BACK: Means = Means { points_back: true, keeps_present: true, dead: BTreeSet::new() };
 
@@ -32,8 +32,8 @@ fn essence(listing: &Listing) -> Vec<(String, String, bytes::Bytes)> {
 
 impl Scene {
     /// Takes a snapshot of the present, and plans a restore.
-    async fn plan(&mut self, snapshot: Cut, scope: &Scope, means: Means) -> Plan {
-        let (present, keeps_present) = (self.cut().await, means.keeps_present);
+    async fn plan(&mut self, snapshot: SnapshotPoint, scope: &Scope, means: Means) -> Plan {
+        let (present, keeps_present) = (self.take_snapshot().await, means.keeps_present);
         let all = self.fs.disk().snapshots();
         let [snapshot, taken] = [snapshot, present].map(|number| all.first_in(number..=number).unwrap());
         let plan = self.fs.plan_restore((snapshot, taken), scope, means, &mut |_, _, _| {}).await.unwrap();
@@ -48,7 +48,7 @@ impl Scene {
     }
 
     /// Restores everything, which must succeed within the planned space. Returns the number of blocks that this has taken.
-    async fn restore(&mut self, snapshot: Cut, means: Means, context: &str) -> u64 {
+    async fn restore(&mut self, snapshot: SnapshotPoint, means: Means, context: &str) -> u64 {
         let (plan, used) = (self.plan(snapshot, &Scope::default(), means).await, self.used().await);
         assert_eq!(self.apply(&plan).await.failures, [], "{context}");
         self.require_as_in(snapshot, context).await;
@@ -57,7 +57,7 @@ impl Scene {
         taken
     }
 
-    async fn require_as_in(&self, snapshot: Cut, context: &str) {
+    async fn require_as_in(&self, snapshot: SnapshotPoint, context: &str) {
         let (found, wanted) = (essence(&Listing::of(&self.fs).await.unwrap()), essence(&self.expected[&snapshot]));
         let differing = found.iter().zip(&wanted).find(|(found, wanted)| found != wanted);
         let differing = differing.map(|(found, wanted)| [found, wanted].map(|(path, facts, _)| (path, facts)));
@@ -100,7 +100,7 @@ async fn restore_randomly(seed: u64) {
                 workload.step(&scene.fs).await.expect(&context);
             }
             if scene.all().is_empty() || workload.random.below(2) == 0 {
-                scene.cut().await;
+                scene.take_snapshot().await;
             }
         }
         let all = Vec::from_iter(scene.all());
@@ -154,14 +154,14 @@ async fn check_crashes(scene: &mut Scene, context: &str, run: impl AsyncFnOnce(&
         assert!(report.is_sound(), "{context}: {:?}", report.issues);
         if collects {
             scene.collect().await;
-            scene.restore(Cut(1), POINTS_BACK, &context).await;
+            scene.restore(SnapshotPoint(1), POINTS_BACK, &context).await;
         }
         // A record that shares a block with the file goes wrong when the file overwrites the block, and frees it.
         if let Ok(file) = scene.fs.lookup(scene.fs.root(), b"a").await {
             let _ = scene.write(file.ino, 0..1, 9).await;
             let _ = scene.fs.truncate(file.ino, 0).await;
         }
-        scene.delete(&[Cut(2)].into());
+        scene.delete(&[SnapshotPoint(2)].into());
         scene.expire().await;
         scene.collect().await;
         scene.verify(&context).await;
@@ -175,7 +175,7 @@ async fn prepare() -> (Scene, Ino) {
     let dir = scene.dir(scene.fs.root(), "dir").await;
     scene.file("a", 2).await;
     scene.file("b", 1).await;
-    scene.cut().await;
+    scene.take_snapshot().await;
     (scene, dir)
 }
 
@@ -187,7 +187,7 @@ async fn crash_restores() {
         for (operation, byte) in operations.iter().zip(2..) {
             let _ = perform(&scene.fs, dir, *operation, byte).await;
         }
-        let plan = scene.plan(Cut(1), &Scope::default(), POINTS_BACK).await;
+        let plan = scene.plan(SnapshotPoint(1), &Scope::default(), POINTS_BACK).await;
         states += check_crashes(&mut scene, &format!("{operations:?}"), async |scene| drop(scene.apply(&plan).await)).await;
     }
     println!("{states} crash states");
@@ -204,7 +204,7 @@ fn crashed_revivals_leave_no_orphans() {
     planted::require_found(&[Bug::RevivalBeforeEntry], async || {
         let (mut scene, _) = prepare().await;
         scene.fs.unlink(&ROOT, scene.fs.root(), b"a").await.unwrap();
-        let plan = scene.plan(Cut(1), &Scope::default(), POINTS_BACK).await;
+        let plan = scene.plan(SnapshotPoint(1), &Scope::default(), POINTS_BACK).await;
         let before = scene.record();
         scene.apply(&plan).await;
         let graph = Graph::new(&scene.fs.memory().recorded());
@@ -224,9 +224,9 @@ fn later_changes_keep_returned_blocks() {
             let (mut scene, dir) = prepare().await;
             let file = scene.fs.lookup(scene.fs.root(), b"a").await.unwrap().ino;
             scene.write(file, 0..2, 2).await.unwrap();
-            scene.restore(Cut(1), POINTS_BACK, "first").await;
+            scene.restore(SnapshotPoint(1), POINTS_BACK, "first").await;
             if cuts {
-                scene.cut().await;
+                scene.take_snapshot().await;
             }
             let run = async |scene: &Scene| perform(&scene.fs, dir, operation, 3).await.unwrap();
             check_crashes(&mut scene, &format!("{operation}, {cuts}"), run).await;
@@ -242,7 +242,7 @@ async fn removed_trees_return_without_copies() {
         scene.file_in(home, &format!("{number}"), number % 3).await;
     }
     let large = scene.file_in(home, "large", 3000).await;
-    let snapshot = scene.cut().await;
+    let snapshot = scene.take_snapshot().await;
     scene.remove_tree(root, "home").await;
     assert!(scene.used().await > 4096 * 88 / 100);
     assert!(scene.restore(snapshot, POINTS_BACK, "").await < 20);
@@ -255,7 +255,7 @@ async fn removed_trees_return_without_copies() {
 async fn overwritten_files_return_without_lasting_space() {
     let mut scene = Scene::new(&[2000]).await;
     let files = [scene.file("a", 400).await, scene.file("b", 400).await];
-    let snapshot = scene.cut().await;
+    let snapshot = scene.take_snapshot().await;
     for (file, block) in files.iter().flat_map(|file| (0..400).step_by(20).map(move |block| (file, block))) {
         scene.write(*file, block..block + 20, 7).await.unwrap();
     }
@@ -273,7 +273,7 @@ async fn overwritten_files_return_without_free_space() {
     for number in 0..70 {
         files.push(scene.file(&format!("{number}"), 4).await);
     }
-    let snapshot = scene.cut().await;
+    let snapshot = scene.take_snapshot().await;
     let mut spoiled = 0;
     while scene.write(files[spoiled], 0..4, 7).await.is_ok() {
         spoiled += 1;
@@ -291,7 +291,7 @@ async fn changed_files_in_unchanged_directories_return() {
         let mut scene = Scene::new(&[200]).await;
         let outer = scene.dir(scene.fs.root(), "outer").await;
         let file = scene.file_in(scene.dir(outer, "inner").await, "f", 2).await;
-        let snapshot = scene.cut().await;
+        let snapshot = scene.take_snapshot().await;
         scene.write(file, 1..3, 9).await.unwrap();
         let plan = scene.plan(snapshot, &scope(top), POINTS_BACK).await;
         scene.apply(&plan).await;
@@ -303,7 +303,7 @@ async fn changed_files_in_unchanged_directories_return() {
 async fn the_plan_counts_copies() {
     let mut scene = Scene::new(&[2000]).await;
     scene.file("a", 400).await;
-    let snapshot = scene.cut().await;
+    let snapshot = scene.take_snapshot().await;
     scene.fs.unlink(&ROOT, scene.fs.root(), b"a").await.unwrap();
     let Counts { added, blocks, .. } = scene.plan(snapshot, &Scope::default(), Means::default()).await.counts;
     assert!(added == 1 && (401..410).contains(&blocks), "{blocks}");
@@ -316,7 +316,7 @@ async fn files_outside_the_scope_stay() {
     let (moved, inner) = (scene.file_in(dir, "moved", 2).await, scene.dir(dir, "inner").await);
     scene.file_in(inner, "f", 1).await;
     let guarded = scene.file("guarded", 1).await;
-    let snapshot = scene.cut().await;
+    let snapshot = scene.take_snapshot().await;
     for name in [&b"moved"[..], b"inner"] {
         scene.fs.rename(&ROOT, dir, name, root, name, RenameFlags::NoReplace).await.unwrap();
     }
@@ -340,7 +340,7 @@ async fn a_dead_directory_gets_a_new_inode() {
     let mut scene = Scene::new(&[500]).await;
     let (root, home) = (scene.fs.root(), scene.dir(scene.fs.root(), "home").await);
     let file = scene.file_in(home, "f", 100).await;
-    let snapshot = scene.cut().await;
+    let snapshot = scene.take_snapshot().await;
     scene.remove_tree(root, "home").await;
     scene.restore(snapshot, Means { dead: [home].into(), ..POINTS_BACK }, "").await;
     let new = scene.fs.lookup(root, b"home").await.unwrap().ino;
@@ -353,7 +353,7 @@ async fn a_failed_file_keeps_its_present() {
     let root = scene.fs.root();
     scene.file("large", 400).await;
     scene.file("small", 1).await;
-    let snapshot = scene.cut().await;
+    let snapshot = scene.take_snapshot().await;
     for name in ["large", "small"] {
         scene.fs.unlink(&ROOT, root, name.as_bytes()).await.unwrap();
     }
@@ -371,7 +371,7 @@ async fn names_after_the_plan_stay() {
     let mut scene = Scene::new(&[200]).await;
     let root = scene.fs.root();
     scene.file("a", 1).await;
-    let snapshot = scene.cut().await;
+    let snapshot = scene.take_snapshot().await;
     scene.fs.unlink(&ROOT, root, b"a").await.unwrap();
     let newer = scene.dir(root, "newer").await;
     let plan = scene.plan(snapshot, &Scope::default(), POINTS_BACK).await;

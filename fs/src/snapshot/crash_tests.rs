@@ -11,14 +11,14 @@ use crate::ops::tests::ROOT;
 use crate::planted::{self, Bug};
 use crate::store::inode::Ino;
 use crate::testing::crash::Graph;
-use cluster::config::Cut;
+use cluster::config::SnapshotPoint;
 
 async fn prepare() -> (Scene, Ino) {
     let mut scene = Scene::new(&[96]).await;
     let dir = scene.fs.make(&ROOT, scene.fs.root(), b"dir", NewNode::Directory, 0o755).await.unwrap().ino;
     scene.file("a", 2).await;
     scene.file("b", 1).await;
-    scene.cut().await;
+    scene.take_snapshot().await;
     (scene, dir)
 }
 
@@ -74,10 +74,10 @@ async fn crash_expiries() {
     let mut states = 0;
     // A write, a truncation and a removal, before and after a second snapshot.
     for (first, second) in [(9, 9), (9, 7), (11, 9), (7, 5)] {
-        for deleted in [&[Cut(1)][..], &[Cut(2)], &[Cut(1), Cut(2)]] {
+        for deleted in [&[SnapshotPoint(1)][..], &[SnapshotPoint(2)], &[SnapshotPoint(1), SnapshotPoint(2)]] {
             let (mut scene, dir) = prepare().await;
             perform(&scene.fs, dir, first, 2).await.unwrap();
-            scene.cut().await;
+            scene.take_snapshot().await;
             perform(&scene.fs, dir, second, 3).await.unwrap();
             scene.delete(&deleted.iter().copied().collect());
             let context = format!("{first}, {second}, without {deleted:?}");

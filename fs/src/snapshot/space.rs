@@ -9,22 +9,22 @@ use crate::store::inode::Ino;
 use crate::store::transaction::Source;
 use crate::upkeep::check::{Progress, damage};
 use crate::upkeep::sweep::Changed;
-use cluster::config::{Cut, Snapshots};
+use cluster::config::{SnapshotPoint, Snapshots};
 use cluster::{BoxFuture, VecSet};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The numbers of blocks that ranges of snapshots hold.
 #[derive(Clone, Debug, Default)]
-pub struct Held(BTreeMap<(Cut, Cut), u64>);
+pub struct Held(BTreeMap<(SnapshotPoint, SnapshotPoint), u64>);
 
 impl Held {
-    fn add(&mut self, first: Cut, last: Cut, blocks: u64) {
+    fn add(&mut self, first: SnapshotPoint, last: SnapshotPoint, blocks: u64) {
         *self.0.entry((first, last)).or_default() += blocks;
     }
 
     /// The number of blocks that the deletion of some snapshots would free.
-    pub fn freed_by(&self, deleted: &VecSet<Cut>, snapshots: &Snapshots) -> u64 {
-        let is_freed = |(first, last): (Cut, Cut)| {
+    pub fn freed_by(&self, deleted: &VecSet<SnapshotPoint>, snapshots: &Snapshots) -> u64 {
+        let is_freed = |(first, last): (SnapshotPoint, SnapshotPoint)| {
             let mut holders = snapshots.shown().map(|held| held.number).filter(|held| (first..=last).contains(held)).peekable();
             holders.peek().is_some() && holders.all(|holder| deleted.contains(&holder))
         };

@@ -17,7 +17,7 @@ const BLOCK: u64 = cluster::BLOCK_SIZE as u64;
 /// A file system, and what each of its snapshots must show.
 pub(crate) struct Scene {
     pub(crate) fs: FileSystem,
-    pub(crate) expected: BTreeMap<Cut, Arc<Listing>>,
+    pub(crate) expected: BTreeMap<SnapshotPoint, Arc<Listing>>,
 }
 
 /// The disk before some recorded operations.
@@ -28,19 +28,19 @@ impl Scene {
         Scene { fs: fresh(mirrors).await, expected: BTreeMap::new() }
     }
 
-    pub(crate) async fn cut(&mut self) -> Cut {
+    pub(crate) async fn take_snapshot(&mut self) -> SnapshotPoint {
         let listing = Listing::of(&self.fs).await.unwrap();
-        let number = self.fs.memory().cut(Title::default());
+        let number = self.fs.memory().take_snapshot(Title::default());
         self.expected.insert(number, listing.into());
         number
     }
 
-    pub(crate) fn delete(&mut self, numbers: &VecSet<Cut>) {
+    pub(crate) fn delete(&mut self, numbers: &VecSet<SnapshotPoint>) {
         self.expected.retain(|number, _| !numbers.contains(number));
         self.fs.memory().change_snapshots(|all| all.delete(numbers));
     }
 
-    pub(crate) fn all(&self) -> VecSet<Cut> {
+    pub(crate) fn all(&self) -> VecSet<SnapshotPoint> {
         self.expected.keys().copied().collect()
     }
 
@@ -76,7 +76,7 @@ impl Scene {
         taken
     }
 
-    async fn freed_by(&self, numbers: &VecSet<Cut>) -> u64 {
+    async fn freed_by(&self, numbers: &VecSet<SnapshotPoint>) -> u64 {
         self.fs.held(&mut |_, _, _| {}).await.unwrap().freed_by(numbers, &self.fs.disk().snapshots())
     }
 
@@ -155,7 +155,7 @@ async fn run_randomly(seed: u64, crashes: bool) {
     for round in 0..10 {
         let context = format!("seed {seed}, round {round}");
         if workload.random.below(4) > 0 {
-            scene.cut().await;
+            scene.take_snapshot().await;
         }
         let before = scene.record();
         for _ in 0..workload.random.below(60) {
@@ -208,7 +208,7 @@ async fn random_crashes_change_no_snapshot() {
 async fn removals_and_reads_copy_no_file() {
     let mut scene = Scene::new(&[4096]).await;
     let (small, large) = (scene.file("small", 30).await, scene.file("large", 700).await);
-    scene.cut().await;
+    scene.take_snapshot().await;
     let used = scene.used().await;
     scene.fs.keep_access_times(crate::AccessTimes { policy: AccessPolicy::Always, ..Default::default() });
     let before = scene.fs.attributes(small).await.unwrap().atime;
@@ -239,7 +239,7 @@ async fn a_full_disk_spares_the_snapshot() {
     let mut scene = Scene::new(&[1024]).await;
     let (old, root) = (scene.file("old", 700).await, scene.fs.root());
     let filler = scene.file("filler", 0).await;
-    scene.cut().await;
+    scene.take_snapshot().await;
     assert_eq!(scene.write(old, 0..700, 2).await, Err(FsError::NoSpace));
     assert_eq!(scene.write(filler, 0..9, 2).await, Err(FsError::NoSpace));
     let rest = scene.take_last_blocks().await;
@@ -258,7 +258,7 @@ async fn full_disks_remove_files_under_snapshots() {
     let dir = scene.fs.make(&ROOT, root, b"dir", crate::NewNode::Directory, 0o755).await.unwrap().ino;
     scene.fs.make(&ROOT, dir, b"small", crate::NewNode::File, 0o644).await.unwrap();
     let (_, log, filler) = (scene.file("large", 600).await, scene.file("log", 20).await, scene.file("filler", 0).await);
-    scene.cut().await;
+    scene.take_snapshot().await;
     assert_eq!(scene.write(filler, 0..2048, 2).await, Err(FsError::NoSpace));
     assert_eq!(scene.fs.stat_fs().await.map(|stat| (stat.available, stat.free)), Ok((0, 32)));
     assert_eq!(scene.fs.truncate(log, 21 * BLOCK).await, Err(FsError::NoSpace));
@@ -277,7 +277,7 @@ async fn expiry_finishes_a_removal_that_lacked_space() {
     let mut scene = Scene::new(&[1024]).await;
     let (old, filler) = (scene.scattered_file().await, scene.file("filler", 0).await);
     scene.write(old, 400..800, 1).await.unwrap();
-    scene.cut().await;
+    scene.take_snapshot().await;
     scene.fs.open(old, crate::OpenFlags::default()).await.unwrap();
     scene.fs.unlink(&ROOT, scene.fs.root(), b"scattered").await.unwrap();
     assert_eq!(scene.write(filler, 0..1024, 2).await, Err(FsError::NoSpace));
@@ -294,7 +294,7 @@ async fn expiry_finishes_a_removal_that_lacked_space() {
 async fn expiry_spares_a_crashed_daemons_open_file() {
     let mut scene = Scene::new(&[256]).await;
     let ino = scene.file("file", 4).await;
-    scene.cut().await;
+    scene.take_snapshot().await;
     scene.fs.open(ino, crate::OpenFlags::default()).await.unwrap();
     scene.fs.unlink(&ROOT, scene.fs.root(), b"file").await.unwrap();
     let mut scene = scene.crashed(&scene.record(), &Graph::default(), &BTreeSet::new());
@@ -309,9 +309,9 @@ async fn expiry_spares_a_crashed_daemons_open_file() {
 async fn a_late_sweep_stops_no_writer() {
     let mut scene = Scene::new(&[1024]).await;
     let ino = scene.file("hot", 1).await;
-    scene.cut().await;
+    scene.take_snapshot().await;
     for round in 0..300_u32 {
-        let number = scene.cut().await;
+        let number = scene.take_snapshot().await;
         scene.write(ino, 0..1, round as u8).await.unwrap();
         scene.delete(&[number].into());
     }
@@ -324,14 +324,14 @@ async fn deletions_free_what_was_promised() {
     for deleted in 1..8 {
         let mut scene = Scene::new(&[1024]).await;
         let (kept, _gone) = (scene.file("kept", 40).await, scene.file("gone", 20).await);
-        scene.cut().await;
+        scene.take_snapshot().await;
         scene.write(kept, 0..10, 2).await.unwrap();
-        scene.cut().await;
+        scene.take_snapshot().await;
         scene.write(kept, 5..20, 3).await.unwrap();
         scene.fs.unlink(&ROOT, scene.fs.root(), b"gone").await.unwrap();
-        scene.cut().await;
+        scene.take_snapshot().await;
         scene.fs.truncate(kept, 8 * BLOCK).await.unwrap();
-        let numbers = VecSet::from_iter((1..=3).filter(|number| deleted >> (number - 1) & 1 == 1).map(Cut));
+        let numbers = VecSet::from_iter((1..=3).filter(|number| deleted >> (number - 1) & 1 == 1).map(SnapshotPoint));
         let (used, promised) = (scene.used().await, scene.freed_by(&numbers).await);
         scene.delete(&numbers);
         scene.expire().await;
@@ -344,7 +344,7 @@ async fn expire_with_an_old_view() {
     let mut scene = Scene::new(&[256]).await;
     let (kept, _gone) = (scene.file("kept", 4).await, scene.file("gone", 4).await);
     let old = scene.fs.disk().snapshots();
-    scene.cut().await;
+    scene.take_snapshot().await;
     scene.write(kept, 0..2, 2).await.unwrap();
     scene.fs.unlink(&ROOT, scene.fs.root(), b"gone").await.unwrap();
     let new = scene.fs.memory().with_timeline(|timeline| std::mem::replace(&mut timeline.snapshots, old));
@@ -361,7 +361,7 @@ fn a_late_node_expires_nothing_new() {
 async fn repair_a_tree() {
     let mut scene = Scene::new(&[1024]).await;
     let ino = scene.scattered_file().await;
-    scene.cut().await;
+    scene.take_snapshot().await;
     for block in (0..400).step_by(8) {
         scene.fs.allocate(ino, Allocate::Punch, block * BLOCK, BLOCK, true).await.unwrap();
     }
@@ -384,7 +384,7 @@ fn a_repair_tells_kept_from_live_blocks() {
 async fn damaged_histories_spare_the_live_tree() {
     let mut whole = Scene::new(&[1024]).await;
     let (ino, gone) = (whole.scattered_file().await, whole.file("gone", 3).await);
-    whole.cut().await;
+    whole.take_snapshot().await;
     whole.write(ino, 0..300, 2).await.unwrap();
     whole.fs.unlink(&ROOT, whole.fs.root(), b"gone").await.unwrap();
     let (before, live) = (whole.record(), Listing::of(&whole.fs).await.unwrap());
@@ -406,7 +406,7 @@ async fn damaged_histories_spare_the_live_tree() {
 async fn a_write_replaces_a_damaged_old_block() {
     let mut scene = Scene::new(&[256]).await;
     let ino = scene.file("file", 3).await;
-    scene.cut().await;
+    scene.take_snapshot().await;
     scene.fs.memory().damage(scene.blocks_of(ino, Kind::Data)[1]);
     scene.write(ino, 0..3, 2).await.unwrap();
     let view = scene.fs.as_of(&scene.fs.disk().snapshots().all[0]);
@@ -421,7 +421,7 @@ async fn snapshots_outlive_a_damaged_inode() {
     for is_root in [true, false] {
         let mut scene = Scene::new(&[1024]).await;
         let ino = scene.scattered_file().await;
-        scene.cut().await;
+        scene.take_snapshot().await;
         scene.write(ino, 0..300, 2).await.and(scene.fs.truncate(ino, 350 * BLOCK).await).unwrap();
         scene.file("new", 1).await;
         scene.fs.memory().damage(if is_root { scene.fs.root() } else { ino }.block());

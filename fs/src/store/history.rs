@@ -15,7 +15,7 @@ use super::transaction::{Source, Transaction};
 use crate::error::{FsError, Result};
 use crate::planted::{self, Bug};
 use cluster::BlockNo;
-use cluster::config::{Cut, Snapshots};
+use cluster::config::{SnapshotPoint, Snapshots};
 use sld::{After, Content, Extent, Kind, Tag, Write, WriteClass, WriteId};
 use std::ops::Range;
 
@@ -41,13 +41,13 @@ pub(crate) enum Place {
 }
 
 /// The birth in the tags of blocks to which a restore has returned the contents of a snapshot. Any later write removes it.
-pub(crate) fn mark(generation: u64, snapshot: Cut) -> u32 {
+pub(crate) fn mark(generation: u64, snapshot: SnapshotPoint) -> u32 {
     generation as u32 ^ snapshot.0
 }
 
 /// The snapshot in the [`mark`] of a tag. It is 0 for an ordinary block of the file.
-pub(crate) fn marked_for(generation: u64, tag: Tag) -> Cut {
-    Cut(generation as u32 ^ tag.birth)
+pub(crate) fn marked_for(generation: u64, tag: Tag) -> SnapshotPoint {
+    SnapshotPoint(generation as u32 ^ tag.birth)
 }
 
 /// Where a snapshot finds the contents of a block that has changed since.
@@ -63,8 +63,8 @@ pub(crate) enum Found {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
     pub(crate) blocks: Extent,
-    pub(crate) first: Cut,
-    pub(crate) last: Cut,
+    pub(crate) first: SnapshotPoint,
+    pub(crate) last: SnapshotPoint,
     pub(crate) place: Place,
     /// The kind and the offset in the tag of the first block.
     pub(crate) kind: Kind,
@@ -72,7 +72,7 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    pub(crate) fn serves(&self, snapshot: Cut) -> bool {
+    pub(crate) fn serves(&self, snapshot: SnapshotPoint) -> bool {
         (self.first..=self.last).contains(&snapshot)
     }
 
@@ -131,7 +131,8 @@ impl Record {
             place if place.pack() == u64::MAX => Place::Returned,
             place => Place::Copy(place.index.checked_add(blocks.len).map(|_| place)?),
         };
-        let (first, last, kind) = (Cut(get_u32(value, 0)), Cut(get_u32(value, 4)), Kind::from_u8(*value.get(18)?)?);
+        let (first, last, kind) =
+            (SnapshotPoint(get_u32(value, 0)), SnapshotPoint(get_u32(value, 4)), Kind::from_u8(*value.get(18)?)?);
         let is_sound = value.len() == RECORD_LEN && (1..=WINDOW - blocks.start.index % WINDOW).contains(&blocks.len);
         is_sound.then_some(Record { blocks, first, last, place, kind, offset: get_u64(value, 19) })
     }
@@ -250,7 +251,12 @@ impl History {
     }
 
     /// Finds a snapshot's contents of some blocks, which must ascend.
-    pub(crate) async fn copies(&self, source: Source<'_>, blocks: &[BlockNo], snapshot: Cut) -> Result<Vec<Option<Found>>> {
+    pub(crate) async fn copies(
+        &self,
+        source: Source<'_>,
+        blocks: &[BlockNo],
+        snapshot: SnapshotPoint,
+    ) -> Result<Vec<Option<Found>>> {
         let mut all = Vec::with_capacity(blocks.len());
         for blocks in blocks.chunk_by(|a, b| window_of(*a) == window_of(*b)) {
             let (first, last, mut found) = (blocks[0], blocks[blocks.len() - 1], vec![None; blocks.len()]);

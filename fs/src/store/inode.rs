@@ -19,7 +19,7 @@ use super::transaction::Transaction;
 use crate::charges::Payer;
 use crate::error::{FsError, Result};
 use bytes::Bytes;
-use cluster::config::Cut;
+use cluster::config::SnapshotPoint;
 use cluster::{BLOCK_SIZE, BlockNo};
 use nix::libc;
 use serde::{Deserialize, Serialize};
@@ -124,11 +124,11 @@ pub struct Age {
     /// The root of its history.
     pub history: Option<BlockNo>,
     /// The number of cuts before its creation.
-    pub born: Cut,
+    pub born: SnapshotPoint,
     /// The number of cuts before its last change.
-    pub since: Cut,
+    pub since: SnapshotPoint,
     /// The number of cuts before its removal, if only snapshots need it.
-    pub until: Option<Cut>,
+    pub until: Option<SnapshotPoint>,
 }
 
 impl Age {
@@ -136,9 +136,9 @@ impl Age {
     pub(crate) fn of(bytes: &[u8]) -> Age {
         Age {
             history: Some(get_u64(bytes, 144)).filter(|root| *root != 0).map(BlockNo::unpack),
-            born: Cut(get_u32(bytes, 152)),
-            since: Cut(get_u32(bytes, 156)),
-            until: Some(Cut(get_u32(bytes, 160))).filter(|until| until.0 != 0),
+            born: SnapshotPoint(get_u32(bytes, 152)),
+            since: SnapshotPoint(get_u32(bytes, 156)),
+            until: Some(SnapshotPoint(get_u32(bytes, 160))).filter(|until| until.0 != 0),
         }
     }
 
@@ -594,9 +594,9 @@ impl Inode {
         at += self.attributes_inline.len();
         for record in &self.parents {
             let name = self.name_of(*record).map_or(&[][..], Bytes::as_ref);
-            let Some(room) = bytes.get_mut(at..=at + name.len()) else { break };
-            room[0] = name.len() as u8;
-            room[1..].copy_from_slice(name);
+            let Some(free_space) = bytes.get_mut(at..=at + name.len()) else { break };
+            free_space[0] = name.len() as u8;
+            free_space[1..].copy_from_slice(name);
             at += 1 + name.len();
         }
         Bytes::from(bytes)
@@ -727,8 +727,8 @@ mod tests {
         }
         let found = Inode::decode(&inode.encode(), ino).unwrap();
         assert_eq!(found.parents, inode.parents);
-        let room = TAIL_LEN - 20 * PARENT_LEN;
-        assert_eq!(found.names, inode.names[..room / 201]);
+        let free_space = TAIL_LEN - 20 * PARENT_LEN;
+        assert_eq!(found.names, inode.names[..free_space / 201]);
         assert_eq!(found.name_of(inode.parents[3]).unwrap(), &[b'd'; 200][..]);
         // An older version of Pulsar writes zeros there.
         let mut bytes = inode.encode().to_vec();

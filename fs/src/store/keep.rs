@@ -17,7 +17,7 @@ use crate::error::{FsError, Result};
 use crate::planted::{self, Bug};
 use bytes::Bytes;
 use cluster::BlockNo;
-use cluster::config::{Cut, Snapshots};
+use cluster::config::{SnapshotPoint, Snapshots};
 use sld::{After, Block, Content, DiskError, Extent, Kind, ObjectId, Operation, Tag, Write, WriteClass, WriteId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +32,7 @@ pub(super) struct Plan {
     /// Its age after the operation, unless that removes it.
     age: Age,
     /// The time of its removal, if it was a removed one before the operation.
-    until: Option<Cut>,
+    until: Option<SnapshotPoint>,
     /// The record for the inode's own block.
     own: Option<Record>,
     /// The old blocks below each write that overwrites some.
@@ -70,7 +70,7 @@ impl Plan {
         let newest = snapshots.all.last()?.number;
         let last = self.age.until.map_or(newest, |until| until.min(newest));
         let may_be_marked = place == Place::Stays && self.inode.flags & RETURNED != 0 && !planted::is(Bug::FreeIgnoresReturn);
-        let marked = Some(marked_for(self.inode.generation, tag)).filter(|marked| may_be_marked && *marked != Cut(0));
+        let marked = Some(marked_for(self.inode.generation, tag)).filter(|marked| may_be_marked && *marked != SnapshotPoint(0));
         let oldest = snapshots.first_to_see(counter).into_iter().chain(marked).min()?;
         let first = snapshots.first_in(oldest.max(self.age.born.next())..=last)?.number;
         is_content.then_some(Record { blocks: one(block), first, last, place, kind: tag.kind, offset: tag.offset })
@@ -109,7 +109,7 @@ impl Transaction<'_> {
             let is_new = self.has_allocated(ino.block());
             let old = if is_new { None } else { self.stored_inode(ino, last.is_some()).await? };
             let new = if let Some(Content::Data(block)) = &last { Some(&block[..]) } else { None };
-            if last.is_some() && snapshots.ledger.is_some() {
+            if last.is_some() && snapshots.quota_file.is_some() {
                 Transfer::add(&mut transfers, old.as_deref().and_then(Payer::of), new.and_then(Payer::of));
             }
             if let Some(node) = tenant {
@@ -121,7 +121,7 @@ impl Transaction<'_> {
                 Some(block) => plans.extend(self.plan(operation, ino, block, snapshots).await?),
                 // The snapshots must report a damaged inode that a repair replaces, and not omit it.
                 None => {
-                    let born = if is_new { snapshots.made } else { Cut(0) };
+                    let born = if is_new { snapshots.made } else { SnapshotPoint(0) };
                     let history = new.and_then(|block| Age::of(block).history);
                     stamp(operation, ino, Age { history, born, since: snapshots.made, until: None });
                 }
@@ -274,7 +274,7 @@ impl Transaction<'_> {
     }
 
     /// Builds the operation anew within this transaction, with the additions of the plans.
-    pub(super) async fn rebuild(&mut self, original: &Operation, mut plans: Vec<Plan>, made: Cut) -> Result<()> {
+    pub(super) async fn rebuild(&mut self, original: &Operation, mut plans: Vec<Plan>, made: SnapshotPoint) -> Result<()> {
         let mut before: BTreeMap<usize, Vec<After>> = BTreeMap::new();
         for plan in plans.iter_mut().filter(|plan| plan.needs_history()) {
             self.open_history(plan).await?;
@@ -362,7 +362,7 @@ impl Transaction<'_> {
     }
 
     /// Adds the writes that take the place of an original one.
-    async fn replace(&mut self, plan: &mut Plan, at: usize, mut write: Write, made: Cut) -> Result<Vec<WriteId>> {
+    async fn replace(&mut self, plan: &mut Plan, at: usize, mut write: Write, made: SnapshotPoint) -> Result<Vec<WriteId>> {
         if plan.removal.is_some_and(|removal| removal < at) && write.content == Content::Free {
             return Ok(Vec::new());
         }

@@ -7,7 +7,7 @@
 use crate::charges::{Amount, Demand, Transfer, Who};
 use crate::error::{FsError, Result};
 use cluster::BoxFuture;
-use cluster::config::{Cut, Life};
+use cluster::config::{Life, SnapshotPoint};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -25,11 +25,11 @@ pub type Recall = Box<dyn Fn(Option<Who>) -> BoxFuture<'static, ()> + Send + Syn
 pub(crate) struct Unsettled {
     pub(crate) all: Amount,
     /// Those after the cut of a count.
-    pub(crate) recent: (Cut, Amount),
+    pub(crate) recent: (SnapshotPoint, Amount),
 }
 
 /// Adds a part to a sum that belongs to one count. That of an earlier count is void.
-pub(crate) fn add_recent(sum: &mut (Cut, Amount), (count, part): (Cut, Amount)) {
+pub(crate) fn add_recent(sum: &mut (SnapshotPoint, Amount), (count, part): (SnapshotPoint, Amount)) {
     if count > sum.0 {
         *sum = (count, Amount::ZERO);
     }
@@ -72,7 +72,7 @@ impl State {
         let Some(changes) = demand.changes(|project| Some(terms(Who::Project(project))?.1)) else { return Ok(None) };
         let mut is_covered = true;
         for (who, change) in &changes {
-            let is_short = terms(*who).is_none_or(|(room, _)| demand.is_limited && change.exceeds(room));
+            let is_short = terms(*who).is_none_or(|(free_space, _)| demand.is_limited && change.exceeds(free_space));
             if is_short && terms(*who).is_some() && self.has_refused(*who) {
                 return Err(FsError::OverQuota);
             }
@@ -111,7 +111,7 @@ impl Shares {
     pub(crate) fn spend(
         &self,
         life: Life,
-        counting: Option<Cut>,
+        counting: Option<SnapshotPoint>,
         transfers: Vec<Transfer>,
         is_limited: bool,
         commit: impl FnOnce() -> Result<()>,
@@ -126,7 +126,7 @@ impl Shares {
             let local = state.accounts.entry(who).or_default();
             local.unsettled.all = local.unsettled.all + change;
             counting.into_iter().for_each(|count| add_recent(&mut local.unsettled.recent, (count, change)));
-            local.terms = local.terms.map(|(room, parent)| (room - change, parent));
+            local.terms = local.terms.map(|(free_space, parent)| (free_space - change, parent));
         }
         Ok(())
     }

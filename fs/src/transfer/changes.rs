@@ -18,7 +18,7 @@ use crate::store::transaction::{Source, read_each};
 use crate::upkeep::check::Progress;
 use crate::upkeep::sweep::Changed;
 use bytes::Bytes;
-use cluster::config::{Cut, Snapshot};
+use cluster::config::{Snapshot, SnapshotPoint};
 use cluster::{BLOCK_SIZE, BoxFuture};
 use serde::{Deserialize, Serialize};
 use sld::{Kind, Mode};
@@ -347,7 +347,7 @@ pub(super) struct Pair<'a> {
     live: &'a FileSystem,
     pub(super) sides: [Side<'a>; 2],
     /// The older snapshot and the newer one, and the side of the older one.
-    numbers: (Cut, Cut),
+    numbers: (SnapshotPoint, SnapshotPoint),
     older: usize,
     counter: u64,
     /// The lacks of the target, if the stream can mend them. Such a stream also passes over damage.
@@ -610,7 +610,7 @@ impl<'a> Pair<'a> {
 
 impl FileSystem {
     /// Fails if one of these snapshots is deleted. Its inodes then vanish one by one, and would look like removed ones.
-    pub(crate) fn require_snapshots(&self, numbers: &[Cut]) -> Result<()> {
+    pub(crate) fn require_snapshots(&self, numbers: &[SnapshotPoint]) -> Result<()> {
         let all = self.disk().snapshots();
         numbers.iter().try_for_each(|number| all.first_in(*number..=*number).map(drop).ok_or(FsError::Stale))
     }

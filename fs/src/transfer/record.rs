@@ -196,7 +196,7 @@ pub enum StreamError {
     Version(u32),
     /// It ends before its last record.
     #[error("the stream is cut off after {0} bytes")]
-    Cut(u64),
+    SnapshotPoint(u64),
     /// A frame fails its checks.
     #[error("the stream is damaged after {0} bytes")]
     Damaged(u64),
@@ -271,7 +271,7 @@ impl<R: Read> Decoder<R> {
 
     fn fill(&mut self, buffer: &mut [u8]) -> Result<(), StreamError> {
         self.input.read_exact(buffer).map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => StreamError::Cut(self.bytes),
+            io::ErrorKind::UnexpectedEof => StreamError::SnapshotPoint(self.bytes),
             _ => StreamError::Input(error),
         })
     }

@@ -56,7 +56,7 @@ impl Fixture {
     pub(crate) fn snap(&self) -> Snapshot {
         let number = self.disk.snapshots().made.next().0;
         let title = Title { name: format!("s{number}"), uuid: u128::from(number).to_le_bytes(), ..Title::default() };
-        self.disk.cut(title);
+        self.disk.take_snapshot(title);
         self.disk.snapshots().all.last().unwrap().clone()
     }
 
@@ -239,6 +239,6 @@ async fn every_damaged_byte_stops_a_stream() {
     for at in 0..stream.len() {
         let mut damaged = stream.clone();
         damaged[at] ^= 1;
-        assert!(records(&damaged).is_err() && matches!(records(&stream[..at]), Err(StreamError::Cut(_))), "byte {at}");
+        assert!(records(&damaged).is_err() && matches!(records(&stream[..at]), Err(StreamError::SnapshotPoint(_))), "byte {at}");
     }
 }

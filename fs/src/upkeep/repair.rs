@@ -92,7 +92,7 @@ impl FileSystem {
                     | Problem::Tree(FsError::TooNew(_))
                     | Problem::Fields(FsError::TooNew(_)) => continue,
                     Problem::Superblock(_) => Change::Superblock,
-                    Problem::Inode(_) | Problem::Tree(_) if self.disk().snapshots().ledger == Some(ino.0) => Change::Ledger,
+                    Problem::Inode(_) | Problem::Tree(_) if self.disk().snapshots().quota_file == Some(ino.0) => Change::Ledger,
                     Problem::NoRoot if self.superblock().hash_key != [0; 16] => Change::Root,
                     Problem::DamagedEntry(name) => Change::Child(name.clone()),
                     Problem::Inode(_) if *ino != self.root() && !found.issues.iter().any(|issue| leads_to(*ino, issue)) => {

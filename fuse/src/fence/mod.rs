@@ -193,7 +193,7 @@ impl Fence {
     }
 
     /// Waits until the fence can note another call.
-    pub(super) async fn make_room(&self, disk: &dyn Disk) {
+    pub(super) async fn make_space(&self, disk: &dyn Disk) {
         if self.pending.lock().is_full() {
             // The programs whose data is lost get the error.
             let _ = disk.flush_quietly(&[FlushTarget::All]).await;

@@ -31,13 +31,13 @@ pub(crate) struct Notifier {
     cache_user: CacheUser,
     door: Arc<Door>,
     idle: Arc<Idle>,
-    room: Arc<Semaphore>,
+    free_space: Arc<Semaphore>,
 }
 
 impl Notifier {
     pub(crate) fn new(invalidator: &Invalidator, door: Arc<Door>) -> Notifier {
         let (device, cache_user) = (invalidator.device(), invalidator.cache_user.clone());
-        Notifier { device, cache_user, door, idle: Arc::default(), room: Arc::new(Semaphore::new(THREADS_MAX)) }
+        Notifier { device, cache_user, door, idle: Arc::default(), free_space: Arc::new(Semaphore::new(THREADS_MAX)) }
     }
 
     /// Runs a job. It continues if the caller stops waiting, and must own no descriptor, except through the mount's cache.
@@ -45,7 +45,7 @@ impl Notifier {
     /// # Errors
     /// If no thread can start.
     pub(crate) async fn run<T: Send + 'static>(&self, work: impl FnOnce(&Device) -> T + Send + 'static) -> io::Result<T> {
-        let _permit = self.room.clone().acquire_owned().await.map_err(io::Error::other)?;
+        let _permit = self.free_space.clone().acquire_owned().await.map_err(io::Error::other)?;
         let idle = self.idle.lock().pop();
         let thread = match idle {
             Some(thread) => thread,
@@ -79,8 +79,8 @@ fn serve(device: &Device, jobs: &mpsc::Receiver<Job>, door: &Door, idle: &Weak<I
         drop(pass);
         if let Some(idle) = idle.upgrade() {
             let mut idle = idle.lock();
-            let has_room = idle.len() < IDLE_MAX;
-            idle.extend(has_room.then_some(thread));
+            let has_space = idle.len() < IDLE_MAX;
+            idle.extend(has_space.then_some(thread));
         }
     }
 }

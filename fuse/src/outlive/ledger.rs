@@ -19,7 +19,7 @@ use crate::caller::{Program, Ticks};
 use crate::kernel::resume::Greeting;
 use crate::requests::handles;
 use cluster::Epoch;
-use cluster::config::Cut;
+use cluster::config::SnapshotPoint;
 use foldhash::HashMap;
 use fs::Ino;
 use fuser::FileHandle;
@@ -94,7 +94,7 @@ pub(crate) enum Fact {
     /// Node 1 is a hidden root, and the file system's root has its own number.
     HiddenRoot,
     /// The mount shows this snapshot. Its name may belong to another one by now.
-    Pinned(Cut),
+    Pinned(SnapshotPoint),
 }
 
 /// A program that would see a file go back if a call were lost.
@@ -194,7 +194,7 @@ impl Fact {
             12 => Fact::Barred { session: a as u32, at: b, ino: Ino(c) },
             13 => Fact::Mapper { node: a, handle: b, process: c as u32 },
             20 => Fact::HiddenRoot,
-            21 => Fact::Pinned(Cut(a as u32)),
+            21 => Fact::Pinned(SnapshotPoint(a as u32)),
             22 => Fact::Holder { handle: a, program: Program(b) },
             23 => Fact::LostLock { ino: Ino(a), handle: b, program: Program(c) },
             24 => Fact::Seen(Seen { ino: Ino(a), generation: b, program: Program(c), is_replaced: d != 0 }),
@@ -359,7 +359,7 @@ impl Ledger {
     }
 
     /// The snapshot that the mount shows, if it is not the live file system.
-    pub fn pinned(&self) -> Option<Cut> {
+    pub fn pinned(&self) -> Option<SnapshotPoint> {
         self.facts().into_iter().find_map(|fact| if let Fact::Pinned(number) = fact { Some(number) } else { None })
     }
 
@@ -433,7 +433,7 @@ mod tests {
             Fact::Mapper { node: 1, handle: 2, process: 3 },
             Fact::Stamp { node: 1, changed: (-2, 3) },
             Fact::HiddenRoot,
-            Fact::Pinned(Cut(7)),
+            Fact::Pinned(SnapshotPoint(7)),
         ];
         let (ledger, mut slot) = (Ledger::create().unwrap(), None);
         facts.iter().chain(&facts).for_each(|fact| ledger.note(*fact));

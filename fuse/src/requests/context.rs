@@ -26,7 +26,7 @@ use crate::kernel::page_twins::Twins;
 use crate::kernel::resume::{Abilities, Greeting};
 use crate::outlive::Ledger;
 use crate::serve::{EnableFlags, OnLoss};
-use cluster::config::Cut;
+use cluster::config::SnapshotPoint;
 use fs::ops::Detail;
 use fs::{Attributes, DirEntry, FileSystem, FsError, Ino, MountId, acl};
 use fuser::{Errno, FileHandle, FopenFlags, INodeNo, OpenAccMode, OpenFlags};
@@ -78,7 +78,7 @@ pub(crate) struct Mount {
     pub(crate) siblings: SiblingMounts,
     pub(crate) identity: Identity,
     /// The snapshot that the mount shows instead of the live file system.
-    pub(crate) pinned: Option<Cut>,
+    pub(crate) pinned: Option<SnapshotPoint>,
     pub(crate) is_read_only: bool,
     /// Whether the mount lacks the option `nodev`.
     pub(crate) opens_devices: Arc<AtomicBool>,
@@ -136,7 +136,7 @@ impl Context {
         if self.is_read_only {
             return Err(FsError::ReadOnly);
         }
-        self.fence.make_room(self.fs.disk()).await;
+        self.fence.make_space(self.fs.disk()).await;
         let author = self.fence.admit(source, ino, contents.then(|| self.cache.generation(ino.0).unwrap_or(0))).await?;
         let process = author.process();
         self.fs.act_for(author, process)

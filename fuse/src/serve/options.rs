@@ -2,7 +2,7 @@
 
 use crate::{HiddenRoot, IsService, Ledger, Lifetime};
 use cluster::BoxFuture;
-use cluster::config::Cut;
+use cluster::config::SnapshotPoint;
 use fs::AccessTimes;
 use sld::{Locks, Notices};
 use std::path::PathBuf;
@@ -40,7 +40,7 @@ pub struct ServeOptions {
     /// For a new mount that is still [`Detached`](crate::Detached).
     pub hidden_root: Option<HiddenRoot>,
     /// The snapshot that the mount shows instead of the live file system. Such a mount ignores `locks` and `access_times`.
-    pub pinned: Option<Cut>,
+    pub pinned: Option<SnapshotPoint>,
     /// Whether the mount refuses all changes, even after a remount that never reaches the daemon.
     pub is_read_only: bool,
     /// Whether the mount lacks the option `nodev`. A remount can change that.

@@ -54,7 +54,7 @@ struct Links {
     /// Locked after the core, and never during a call to the transport.
     window: Mutex<Window>,
     /// Signalled when mirrors wait, and a link has room again.
-    has_room: Notify,
+    has_space: Notify,
 }
 
 /// The room that a group takes in the link to a peer, until the transport drops it.
@@ -67,7 +67,7 @@ struct Room {
 impl Drop for Room {
     fn drop(&mut self) {
         if self.links.window.lock().give_back(self.peer, self.bytes) {
-            self.links.has_room.notify_one();
+            self.links.has_space.notify_one();
         }
     }
 }
@@ -149,7 +149,7 @@ impl Client {
         let (sender, links) = (Arc::downgrade(&client), Arc::clone(&client.links));
         tasks.spawn(async move {
             loop {
-                links.has_room.notified().await;
+                links.has_space.notified().await;
                 let Some(client) = sender.upgrade() else { return };
                 let lease = client.cluster.lease_valid();
                 client.step(|core, out| {

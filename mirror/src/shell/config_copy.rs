@@ -28,15 +28,15 @@ const HEADER_BYTES: usize = 56;
 const FIRST: u64 = 2;
 
 /// The number of blocks that a disk has for one copy.
-async fn room(device: &dyn BlockDevice) -> u64 {
+async fn free_space(device: &dyn BlockDevice) -> u64 {
     (read_label(device).await.map_or(LOG_START, |label| label.geometry.log_start) - FIRST) / 2
 }
 
-/// Encodes a copy. Returns `None` if it needs more than `room` blocks.
-pub fn encode(config: &Config, number: u64, room: u64) -> Option<Bytes> {
+/// Encodes a copy. Returns `None` if it needs more than `free_space` blocks.
+pub fn encode(config: &Config, number: u64, free_space: u64) -> Option<Bytes> {
     let body = config.append_sections(postcard::to_allocvec(config).ok()?).ok()?;
     let blocks = (HEADER_BYTES + body.len()).div_ceil(BLOCK_SIZE);
-    if blocks as u64 > room {
+    if blocks as u64 > free_space {
         return None;
     }
     let mut bytes = Vec::with_capacity(blocks * BLOCK_SIZE);
@@ -100,25 +100,25 @@ type ReadCopy = io::Result<Option<(u64, Config)>>;
 /// Reads both copies.
 pub fn read_both(device: &dyn BlockDevice) -> BoxFuture<'_, [ReadCopy; 2]> {
     Box::pin(async move {
-        let room = room(device).await;
-        [read_copy(device, FIRST, room).await, read_copy(device, FIRST + room, room).await]
+        let free_space = free_space(device).await;
+        [read_copy(device, FIRST, free_space).await, read_copy(device, FIRST + free_space, free_space).await]
     })
 }
 
-async fn read_copy(device: &dyn BlockDevice, place: u64, room: u64) -> io::Result<Option<(u64, Config)>> {
+async fn read_copy(device: &dyn BlockDevice, place: u64, free_space: u64) -> io::Result<Option<(u64, Config)>> {
     let head = device.read(place, 1).await?;
     if head.iter().all(|byte| *byte == 0) {
         return Ok(None);
     }
     let length = head.get(12..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u32::from_le_bytes(*bytes));
-    let blocks = (HEADER_BYTES + length as usize).div_ceil(BLOCK_SIZE).min(room as usize);
+    let blocks = (HEADER_BYTES + length as usize).div_ceil(BLOCK_SIZE).min(free_space as usize);
     let found = decode(&if blocks > 1 { device.read(place, blocks).await? } else { head });
     found.map(Some).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
 /// Whether a disk has room for a copy of this configuration.
-pub fn has_room<'a>(device: &'a dyn BlockDevice, config: &'a Config) -> BoxFuture<'a, bool> {
-    Box::pin(async move { encode(config, 0, room(device).await).is_some() })
+pub fn has_space<'a>(device: &'a dyn BlockDevice, config: &'a Config) -> BoxFuture<'a, bool> {
+    Box::pin(async move { encode(config, 0, free_space(device).await).is_some() })
 }
 
 /// Writes a configuration, or skips it if it is too large. Both copies get it, so that one bad sector brings back no older one.
@@ -131,7 +131,7 @@ pub fn write<'a>(device: &'a dyn BlockDevice, config: &'a Config) -> BoxFuture<'
 
 /// The newest copy of a disk. Its only writer need not read it again.
 pub(crate) struct Carried {
-    room: u64,
+    free_space: u64,
     number: u64,
     pub config: Option<Config>,
 }
@@ -139,18 +139,18 @@ pub(crate) struct Carried {
 impl Carried {
     pub(crate) async fn read(device: &dyn BlockDevice) -> io::Result<Carried> {
         let (number, config) = read(device).await?.unzip();
-        Ok(Carried { room: room(device).await, number: number.unwrap_or(0), config })
+        Ok(Carried { free_space: free_space(device).await, number: number.unwrap_or(0), config })
     }
 
     pub(crate) async fn replace(&mut self, device: &dyn BlockDevice, config: &Config) -> io::Result<()> {
         for number in [self.number + 1, self.number + 2] {
-            let Some(bytes) = encode(config, number, self.room) else {
+            let Some(bytes) = encode(config, number, self.free_space) else {
                 tracing::warn!(
                     "the configuration is too large to store on the disks as well; offline checks will need the state directory"
                 );
                 return Ok(());
             };
-            device.write(FIRST + number % 2 * self.room, vec![bytes]).await?;
+            device.write(FIRST + number % 2 * self.free_space, vec![bytes]).await?;
             device.flush().await?;
             self.number = number;
         }
@@ -174,7 +174,7 @@ mod tests {
         for (epoch, damaged) in (1..=4).zip([0, 0, 1, 1]) {
             config.epoch = cluster::Epoch(epoch);
             write(&device, &config).await.unwrap();
-            device.write(FIRST + damaged * room(&device).await, vec![Bytes::from(vec![7; BLOCK_SIZE])]).await.unwrap();
+            device.write(FIRST + damaged * free_space(&device).await, vec![Bytes::from(vec![7; BLOCK_SIZE])]).await.unwrap();
             assert_eq!(read(&device).await.unwrap().map(|(_, found)| found), Some(config.clone()));
         }
     }

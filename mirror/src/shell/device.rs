@@ -12,7 +12,7 @@ use crate::api::BlockDevice;
 use crate::shell::meters::disks as meters;
 use bytes::Bytes;
 use cluster::buffer::{Buffer, poolable};
-use cluster::unflushed::is_no_room;
+use cluster::unflushed::is_no_space;
 use cluster::{BLOCK_SIZE, BoxFuture};
 use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
 use nix::unistd::{Whence, lseek};
@@ -231,7 +231,7 @@ impl FileDevice {
             }
             let _running = meters::FLUSH.begin();
             let done = file.sync_data().and_then(|()| whole(file, expected));
-            if done.as_ref().is_err_and(|e| !is_no_room(e)) {
+            if done.as_ref().is_err_and(|e| !is_no_space(e)) {
                 has_lost.store(true, Ordering::Release);
             }
             done

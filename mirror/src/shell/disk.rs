@@ -23,7 +23,7 @@ use crate::shell::open::{Expected, open_core};
 use crate::shell::patient::{Condition, PatientDevice};
 use crate::shell::tasks::{Tasks, parallel};
 use bytes::Bytes;
-use cluster::unflushed::is_no_room;
+use cluster::unflushed::is_no_space;
 use cluster::{BLOCK_SIZE, BoxFuture, Epoch, MirrorId, NodeId, VecMap, VecSet, watch};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -363,7 +363,7 @@ impl Disk {
             tokio::pin!(released);
             released.as_mut().enable();
             // Some room is reserved, so that uncertain groups can always be carried forward.
-            let (room, reserve, tags_full) = self.with(|c| (c.log().free(), c.log().blocks() / 8, c.tags_full()));
+            let (free_space, reserve, tags_full) = self.with(|c| (c.log().free(), c.log().blocks() / 8, c.tags_full()));
             let mut batch = Vec::new();
             let (mut blocks, mut weight, mut starved) = (0, 0, false);
             {
@@ -386,7 +386,7 @@ impl Disk {
                                 _ => 0,
                             };
                             let lacks_tags = tags_full && incoming.has_runs() && incoming.head.mode == WriteMode::Normal;
-                            if blocks + need + keep > room || lacks_tags {
+                            if blocks + need + keep > free_space || lacks_tags {
                                 starved = batch.is_empty();
                                 break;
                             }
@@ -426,7 +426,7 @@ impl Disk {
         let fresh = writes.iter().any(|w| w.head.fresh_data).then(|| writes.clone());
         let result = self.log_writes(writes).await;
         if let (Err(error), Some(writes)) = (&result, fresh)
-            && is_no_room(error)
+            && is_no_space(error)
         {
             self.again_through_log(writes, dones);
             return Ok(());

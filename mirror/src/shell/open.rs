@@ -77,10 +77,10 @@ impl<'a> LogReader<'a> {
     }
 
     /// Returns the record at a position, if there is one with a valid head. Its payload may be damaged.
-    async fn record(&mut self, pos: u64, room: u64, uuid: &[u8; 16]) -> Option<Read> {
+    async fn record(&mut self, pos: u64, free_space: u64, uuid: &[u8; 16]) -> Option<Read> {
         let first = self.block(pos).await;
         let (head, blocks) = Record::measure(&first)?;
-        if blocks as u64 > room {
+        if blocks as u64 > free_space {
             return None;
         }
         let bytes = if head == 1 { first } else { self.run(pos, head).await };

@@ -12,7 +12,7 @@
 use crate::api::BlockDevice;
 use crate::events::DiskErrors;
 use bytes::Bytes;
-use cluster::unflushed::{Unflushed, is_no_room};
+use cluster::unflushed::{Unflushed, is_no_space};
 use cluster::{BoxFuture, VecSet, watch};
 use parking_lot::Mutex;
 use std::future::Future;
@@ -113,7 +113,7 @@ impl PatientDevice {
             return Err(io::Error::other("the disk has left the cluster"));
         }
         let changed = self.call(call).await.inspect(|()| self.calls.lock().changes += 1);
-        if let Some(error) = changed.as_ref().err().filter(|error| !is_no_room(error)) {
+        if let Some(error) = changed.as_ref().err().filter(|error| !is_no_space(error)) {
             self.errors.lock().write += 1;
             self.failure.send_if_modified(|first| first.is_none() && first.replace(error.to_string()).is_none());
         }
@@ -177,7 +177,7 @@ impl PatientDevice {
         tokio::time::sleep(ROOM_PAUSE).await;
     }
 
-    fn has_room(&self) {
+    fn has_space(&self) {
         if self.condition.borrow().no_room.is_some() {
             self.set(|c| *c = Condition::default());
         }
@@ -193,8 +193,8 @@ impl PatientDevice {
     pub(crate) async fn leave_out_when_full<'a>(&self, is_spare: impl Fn() -> BoxFuture<'a, bool>) {
         let mut condition = self.condition();
         while condition.wait_for(|c| c.no_room.is_some()).await.is_ok() {
-            let has_room = tokio::time::timeout(self.limit, condition.wait_for(|c| c.no_room.is_none())).await.is_ok();
-            if !has_room && is_spare().await {
+            let has_space = tokio::time::timeout(self.limit, condition.wait_for(|c| c.no_room.is_none())).await.is_ok();
+            if !has_space && is_spare().await {
                 return self.set(|c| c.silent = c.no_room.is_some());
             }
         }
@@ -214,7 +214,7 @@ impl PatientDevice {
         tracing::warn!("retrying {} writes because their flush may have lost them", writes.len());
         for (at, parts) in writes {
             while let Err(error) = self.change(self.device.write(at, parts.clone())).await {
-                if !is_no_room(&error) {
+                if !is_no_space(&error) {
                     return Err(error);
                 }
                 self.wait_for_room(&error).await;
@@ -239,9 +239,9 @@ impl BlockDevice for PatientDevice {
             let mut waited = false;
             loop {
                 match self.write_now(at, parts.clone()).await {
-                    Err(error) if is_no_room(&error) => self.wait_for_room(&error).await,
+                    Err(error) if is_no_space(&error) => self.wait_for_room(&error).await,
                     Ok(()) if waited => {
-                        self.has_room();
+                        self.has_space();
                         return Ok(());
                     }
                     done => return done,
@@ -265,7 +265,7 @@ impl BlockDevice for PatientDevice {
                 let (last, in_doubt) = self.unflushed.lock().begin_flush();
                 if !in_doubt {
                     match self.change(self.device.write_and_flush(at, parts.clone())).await {
-                        Err(error) if is_no_room(&error) => {}
+                        Err(error) if is_no_space(&error) => {}
                         done => return done.map(|()| self.unflushed.lock().cover(last)),
                     }
                 }
@@ -294,7 +294,7 @@ impl BlockDevice for PatientDevice {
                     self.repeat_writes().await?;
                 }
                 match self.change(self.device.flush()).await {
-                    Err(error) if is_no_room(&error) => {
+                    Err(error) if is_no_space(&error) => {
                         self.wait_for_room(&error).await;
                         waited = true;
                     }
@@ -302,7 +302,7 @@ impl BlockDevice for PatientDevice {
                     Ok(()) => {
                         self.unflushed.lock().cover(last);
                         if waited {
-                            self.has_room();
+                            self.has_space();
                         }
                         return Ok(());
                     }

@@ -365,7 +365,7 @@ impl Server {
         }
         let (found, is_recovery) = (self.state.lock().disks.get(&disk).cloned(), matches!(request, Request::Uncertain { .. }));
         let answer = async {
-            let _turn = match &found {
+            let _exclusive = match &found {
                 Some(disk) => disk.questions.acquire().await.ok(),
                 None => None,
             };

@@ -29,12 +29,12 @@ impl World {
     }
 
     /// Takes a snapshot. The next change then falls into the pause between two writes of the configuration.
-    async fn cut(&self) {
+    async fn take_snapshot(&self) {
         self.in_sync().await;
         self.group.change(|config| config.level = Level::OWN);
         sleep(Duration::from_secs(1)).await;
         let (attempt, title) = (self.group.config().attempt(FS), Title { name: "s".into(), ..Title::default() });
-        self.change_snapshots(SnapshotCommand::Take { attempt, counter: 1, title, ledger: None });
+        self.change_snapshots(SnapshotCommand::Take { attempt, counter: 1, title, quota_file: None });
         sleep(Duration::from_millis(100)).await;
         self.all_carry_it().await;
     }
@@ -52,7 +52,7 @@ impl World {
 async fn no_write_overtakes_a_deletion() {
     let world = World::new(1, 3, 2).await;
     for writer in 1..=3 {
-        world.cut().await;
+        world.take_snapshot().await;
         world.delete_snapshots();
         sleep(Duration::from_millis(20)).await;
         within(1, world.at(writer).submit(M, group(vec![write(writer, 1)]))).await.unwrap();
@@ -63,7 +63,7 @@ async fn no_write_overtakes_a_deletion() {
 #[tokio::test(start_paused = true)]
 async fn epochs_recover_after_the_disks_know() {
     let mut world = World::new(2, 3, 3).await;
-    world.cut().await;
+    world.take_snapshot().await;
     world.crash(3, 1);
     world.group.down(NodeId(3));
     until(|| world.group.recovered() >= Layer::Mirror).await;
@@ -78,7 +78,7 @@ async fn new_mirrors_wait_for_the_disks() {
         config.mirrors.remove(&MirrorId(3));
         config.filesystems.values_mut().for_each(|fs| fs.mirrors.truncate(2));
     });
-    world.cut().await;
+    world.take_snapshot().await;
     let areas = former.members.iter().map(|copy| (copy.disk, copy.base)).collect();
     let steps = vec![Step::AddMirror { fs: former.fs, blocks: former.blocks, areas }];
     world.group.apply(&Command::Pool(PoolCommand::Steps(world.group.config().revision(), steps)));
@@ -90,7 +90,7 @@ async fn new_mirrors_wait_for_the_disks() {
 #[tokio::test(start_paused = true)]
 async fn one_disk_suffices_beside_broken_ones() {
     let world = World::new(4, 3, 3).await;
-    world.cut().await;
+    world.take_snapshot().await;
     world.disks.values().for_each(SimDisk::freeze);
     world.disks[&3].inject(Fault::Gone);
     world.delete_snapshots();
@@ -105,7 +105,7 @@ async fn one_disk_suffices_beside_broken_ones() {
 #[tokio::test(start_paused = true)]
 async fn hung_disks_end_the_wait() {
     let world = World::new(5, 3, 3).await;
-    world.cut().await;
+    world.take_snapshot().await;
     world.disks.values().for_each(SimDisk::freeze);
     world.delete_snapshots();
     sleep(Duration::from_millis(20)).await;

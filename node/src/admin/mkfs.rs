@@ -56,7 +56,7 @@ impl Node {
         let params = FormatParams { uuid: info.uuid, hash_key, label: name.into(), uid: 0, gid: 0, mode: 0o755, now };
         FileSystem::format(&self.sld().disk(id), &params).await.context(|| format!("cannot create file system {name}"))?;
         self.propose(Command::FsFormatted { fs: id }).await?;
-        let size = human((config.size_of(id) + config.room_for(id)) * BLOCK_SIZE as u64);
+        let size = human((config.size_of(id) + config.space_for(id)) * BLOCK_SIZE as u64);
         let size = if config.limit_of(id).is_some() { format!("up to {size} from the pool") } else { format!("{size} reserved") };
         let copies = if info.copies == 1 { "1 copy".into() } else { format!("{} copies", info.copies) };
         Ok(format!("created file system {name}: {size}, {copies} of every block; mount it with 'mount -t pulsarfs {name} DIR'"))

@@ -1,7 +1,7 @@
 //! The orders and the reports of `pulsar snapshot`.
 
 use cluster::VecSet;
-use cluster::config::{Cut, Schedule, Snapshots, TimeOfDay};
+use cluster::config::{Schedule, SnapshotPoint, Snapshots, TimeOfDay};
 use serde::{Deserialize, Serialize};
 
 /// An order for the snapshots of one file system.
@@ -97,19 +97,19 @@ pub struct SnapshotStatus {
 }
 
 /// The names of some snapshots, for a message.
-pub(crate) fn names_of(snapshots: &Snapshots, numbers: &VecSet<Cut>) -> String {
+pub(crate) fn names_of(snapshots: &Snapshots, numbers: &VecSet<SnapshotPoint>) -> String {
     let chosen = snapshots.shown().filter(|snapshot| numbers.contains(&snapshot.number));
     Vec::from_iter(chosen.map(|snapshot| &*snapshot.title.name)).join(", ")
 }
 
 /// Finds the snapshots that names and ranges mean. A range includes its ends, and may lack one of them.
-pub(crate) fn select(snapshots: &Snapshots, names: &[String]) -> Result<VecSet<Cut>, String> {
+pub(crate) fn select(snapshots: &Snapshots, names: &[String]) -> Result<VecSet<SnapshotPoint>, String> {
     let find = |name: &str| snapshots.named(name).map(|found| found.number).ok_or_else(|| format!("has no snapshot {name:?}"));
     let mut selected = VecSet::new();
     for name in names {
         let (first, last) = match name.rsplit_once("..").filter(|ends| *ends != ("", "")) {
             None => find(name).map(|only| (only, only))?,
-            Some(("", last)) => (Cut::default(), find(last)?),
+            Some(("", last)) => (SnapshotPoint::default(), find(last)?),
             Some((first, "")) => (find(first)?, snapshots.made),
             Some((first, last)) => (find(first)?, find(last)?),
         };
@@ -130,7 +130,9 @@ mod tests {
     fn ranges_include_their_ends() {
         let mut all = Snapshots::default();
         ["a", "b", "c", "d"].into_iter().for_each(|name| _ = all.add(1, Title { name: name.into(), ..Title::default() }));
-        let numbers = |name: &str| select(&all, &[name.into()]).ok().map(|cuts| Vec::from_iter(cuts.iter().map(|cut| cut.0)));
+        let numbers = |name: &str| {
+            select(&all, &[name.into()]).ok().map(|cuts| Vec::from_iter(cuts.iter().map(|snapshot_point| snapshot_point.0)))
+        };
         assert_eq!(["b", "b..c", "..b", "c.."].map(numbers), [vec![2], vec![2, 3], vec![1, 2], vec![3, 4]].map(Some));
         assert!(["..", "c..b", "x", "a..x", ""].into_iter().all(|bad| numbers(bad).is_none()));
     }

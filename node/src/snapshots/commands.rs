@@ -9,7 +9,7 @@ use crate::report::snapshots::{SnapshotList, SnapshotOrder, SnapshotStatus, name
 use crate::report::status::{BLOCK, SCHEMA_VERSION, node_name};
 use cluster::VecSet;
 use cluster::config::{
-    Cut, Expiry, Level, Life, Origin, RetentionCommand, Schedule, Snapshot, SnapshotCommand, Snapshots, TimeOfDay, Work,
+    Expiry, Level, Life, Origin, RetentionCommand, Schedule, Snapshot, SnapshotCommand, SnapshotPoint, Snapshots, TimeOfDay, Work,
 };
 use cluster::ids::hex;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// The other places are for snapshots by hand, and for replications.
 const SCHEDULED_MAX: u32 = 200;
 
-fn find(fs: &str, all: &Snapshots, names: &[String]) -> Outcome<VecSet<Cut>> {
+fn find(fs: &str, all: &Snapshots, names: &[String]) -> Outcome<VecSet<SnapshotPoint>> {
     select(all, names).map_err(|why| Failure::new(format!("{fs} {why}; see 'pulsar snapshot list {fs}'")))
 }
 
@@ -139,8 +139,9 @@ impl Node {
         let surplus = Periods::of(&config, id).map(|periods| periods.surplus(&schedule::taken(all))).unwrap_or_default();
         let has_expired = |own| config.expiry_of(id, own).is_some_and(|date| date <= self.wall_seconds());
         let (text, after) = (format!("released {}", names_of(all, &numbers)), self.config());
-        numbers.retain(|cut| surplus.contains(cut) || all.numbered(*cut).is_some_and(has_expired));
-        numbers.retain(|cut| !after.retention_of(id).holds(*cut));
+        numbers
+            .retain(|snapshot_point| surplus.contains(snapshot_point) || all.numbered(*snapshot_point).is_some_and(has_expired));
+        numbers.retain(|snapshot_point| !after.retention_of(id).holds(*snapshot_point));
         Ok(if numbers.is_empty() { text } else { format!("{text}; the cluster now deletes {}", names_of(all, &numbers)) })
     }
 

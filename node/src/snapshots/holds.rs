@@ -7,7 +7,7 @@
 
 use crate::failure::Outcome;
 use crate::node::{NEWS_TIME_MAX, Node};
-use cluster::config::{Command, Cut, Level, Origin, PoolCommand, RetentionCommand, Snapshot, Snapshots, Work};
+use cluster::config::{Command, Level, Origin, PoolCommand, RetentionCommand, Snapshot, SnapshotPoint, Snapshots, Work};
 use cluster::{FsId, VecSet};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ pub(super) const LIFETIME_S: u64 = 14 * 24 * 3600;
 /// The guards of a daemon.
 #[derive(Debug, Default)]
 pub(crate) struct Holds {
-    all: Mutex<Vec<(FsId, Cut, Work)>>,
+    all: Mutex<Vec<(FsId, SnapshotPoint, Work)>>,
     changed: Notify,
     /// An older set of holds must not overtake a newer one.
     recording: tokio::sync::Mutex<()>,
@@ -28,7 +28,7 @@ pub(crate) struct Holds {
 /// Keeps the schedule and the expiry from deleting a snapshot. An administrator can still delete it.
 #[derive(Debug)]
 #[must_use = "the hold ends with this value"]
-pub struct SnapshotHold(Arc<Holds>, (FsId, Cut, Work));
+pub struct SnapshotHold(Arc<Holds>, (FsId, SnapshotPoint, Work));
 
 impl Drop for SnapshotHold {
     fn drop(&mut self) {
@@ -41,7 +41,7 @@ impl Drop for SnapshotHold {
 }
 
 /// The snapshots that two sites no longer need, after a stream between them has arrived.
-fn superseded(all: &Snapshots, from: Option<&Snapshot>, to: &Snapshot) -> VecSet<Cut> {
+fn superseded(all: &Snapshots, from: Option<&Snapshot>, to: &Snapshot) -> VecSet<SnapshotPoint> {
     let is_superseded = |own: &&Snapshot| match from.filter(|from| from.title.origin == own.title.origin) {
         _ if own.number >= to.number => false,
         _ if own.title.origin == to.title.origin => true,
@@ -54,14 +54,14 @@ fn superseded(all: &Snapshots, from: Option<&Snapshot>, to: &Snapshot) -> VecSet
 
 impl Node {
     /// Holds a snapshot, and returns when the cluster knows that. A cluster that takes no commands delays the work only briefly.
-    pub async fn hold_snapshot(&self, fs: FsId, number: Cut, work: Work) -> SnapshotHold {
+    pub async fn hold_snapshot(&self, fs: FsId, number: SnapshotPoint, work: Work) -> SnapshotHold {
         let hold = self.hold_snapshot_soon(fs, number, work);
         let _ = tokio::time::timeout(NEWS_TIME_MAX, self.record_holds(fs)).await;
         hold
     }
 
     /// Holds a snapshot for work that must not wait.
-    pub fn hold_snapshot_soon(&self, fs: FsId, number: Cut, work: Work) -> SnapshotHold {
+    pub fn hold_snapshot_soon(&self, fs: FsId, number: SnapshotPoint, work: Work) -> SnapshotHold {
         self.holds.all.lock().push((fs, number, work));
         self.holds.changed.notify_one();
         SnapshotHold(self.holds.clone(), (fs, number, work))
@@ -72,7 +72,8 @@ impl Node {
         let _turn = self.holds.recording.lock().await;
         let view = self.cluster.view().borrow().clone();
         let (config, life) = (&view.config, view.config.life_of(view.me));
-        let is_held = |(own, number, _): &&(FsId, Cut, Work)| *own == fs && config.snapshots_of(fs).numbered(*number).is_some();
+        let is_held =
+            |(own, number, _): &&(FsId, SnapshotPoint, Work)| *own == fs && config.snapshots_of(fs).numbered(*number).is_some();
         let held = VecSet::from_iter(self.holds.all.lock().iter().filter(is_held).map(|(_, number, work)| (*number, *work)));
         let is_known = config.retention_of(fs).work.get(&life).map_or(held.is_empty(), |known| *known == held);
         // Before this node is a member, the configuration shows the incarnation of its predecessor.
@@ -123,7 +124,9 @@ mod tests {
             all.add(0, Title { origin, ..Title::default() });
         }
         let after = |from: usize, to: usize| {
-            Vec::from_iter(superseded(&all, Some(&all.all[from - 1]), &all.all[to - 1]).iter().map(|cut| cut.0))
+            Vec::from_iter(
+                superseded(&all, Some(&all.all[from - 1]), &all.all[to - 1]).iter().map(|snapshot_point| snapshot_point.0),
+            )
         };
         assert_eq!([after(2, 3), after(4, 5)], [[2], [4]]);
         assert_eq!([after(2, 4), after(5, 7)], [vec![2, 3], vec![2, 3, 4, 5]]);

@@ -2,7 +2,7 @@
 //!
 //! Invariant: it counts only periods that have a snapshot. So a long pause or a wrong clock deletes no more than usual.
 
-use cluster::config::{Config, Cut, Origin, Schedule, Snapshot, Snapshots, TimeOfDay};
+use cluster::config::{Config, Origin, Schedule, Snapshot, SnapshotPoint, Snapshots, TimeOfDay};
 use cluster::{FsId, VecMap, VecSet};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -62,7 +62,7 @@ pub(crate) fn own(snapshots: &Snapshots) -> impl DoubleEndedIterator<Item = &Sna
 }
 
 /// The numbers of those snapshots, each with its time.
-pub(crate) fn taken(snapshots: &Snapshots) -> Vec<(Cut, u64)> {
+pub(crate) fn taken(snapshots: &Snapshots) -> Vec<(SnapshotPoint, u64)> {
     own(snapshots).map(|own| (own.number, own.title.taken)).collect()
 }
 
@@ -82,14 +82,14 @@ impl Periods {
     }
 
     /// Whether the current period lacks its snapshot.
-    pub(crate) fn is_due(&self, taken: &[(Cut, u64)], now: u64) -> bool {
+    pub(crate) fn is_due(&self, taken: &[(SnapshotPoint, u64)], now: u64) -> bool {
         let Some((shortest, _)) = Period::of(self.schedule).next() else { return false };
         let current = shortest.number(now, &self.at);
         taken.iter().all(|(_, time)| shortest.number(*time, &self.at) != current)
     }
 
     /// The snapshots that the schedule no longer keeps. It keeps the first one of each period, and the newest.
-    pub fn surplus(&self, taken: &[(Cut, u64)]) -> VecSet<Cut> {
+    pub fn surplus(&self, taken: &[(SnapshotPoint, u64)]) -> VecSet<SnapshotPoint> {
         let mut surplus = VecSet::from_iter(taken.iter().rev().skip(1).map(|(number, _)| *number));
         for (period, kept) in Period::of(self.schedule) {
             let mut firsts = VecMap::new();
@@ -101,9 +101,9 @@ impl Periods {
     }
 
     /// The snapshots that a change to these periods costs now. The old ones would keep them.
-    pub fn cost(&self, old: Option<&Periods>, taken: &[(Cut, u64)], now: u64) -> VecSet<Cut> {
+    pub fn cost(&self, old: Option<&Periods>, taken: &[(SnapshotPoint, u64)], now: u64) -> VecSet<SnapshotPoint> {
         let next = |periods: &Periods| {
-            let due = periods.is_due(taken, now).then_some((Cut(u32::MAX), now));
+            let due = periods.is_due(taken, now).then_some((SnapshotPoint(u32::MAX), now));
             periods.surplus(&Vec::from_iter(taken.iter().copied().chain(due)))
         };
         &next(self) - &old.map(next).unwrap_or_default()
@@ -118,7 +118,10 @@ pub(crate) fn lateness(snapshots: &Snapshots, now: u64) -> Option<u64> {
 }
 
 /// Chooses the oldest snapshots whose deletion frees enough, and spares each that is not needed for that.
-pub(crate) fn sacrifice(candidates: &[Cut], is_enough: impl Fn(&VecSet<Cut>) -> bool) -> Option<VecSet<Cut>> {
+pub(crate) fn sacrifice(
+    candidates: &[SnapshotPoint],
+    is_enough: impl Fn(&VecSet<SnapshotPoint>) -> bool,
+) -> Option<VecSet<SnapshotPoint>> {
     let mut chosen = Some(VecSet::from_iter(candidates.iter().copied())).filter(&is_enough)?;
     for newest in candidates.iter().rev() {
         chosen.remove(newest);
@@ -180,21 +183,26 @@ mod tests {
     #[test]
     fn a_change_costs_only_its_own_deletions() {
         let keeping = |daily| Periods { schedule: Schedule { daily, ..Schedule::default() }, ..Periods::default() };
-        let taken = [1, 2, 3].map(|day| (Cut(day), u64::from(day) * DAY));
+        let taken = [1, 2, 3].map(|day| (SnapshotPoint(day), u64::from(day) * DAY));
         let cost = |daily, day| keeping(daily).cost(Some(&keeping(3)), &taken, day * DAY).to_vec();
         assert_eq!([cost(3, 3), cost(3, 4), cost(9, 4)], [[]; 3]);
-        assert_eq!([cost(2, 3), cost(2, 4)], [[Cut(1)], [Cut(2)]]);
+        assert_eq!([cost(2, 3), cost(2, 4)], [[SnapshotPoint(1)], [SnapshotPoint(2)]]);
     }
 
     /// Snapshots 2 and 3 share a large file, and snapshot 4 has one of its own.
     #[test]
     fn a_lack_costs_only_useful_deletions() {
-        let frees = |cuts: &VecSet<Cut>| {
+        let frees = |cuts: &VecSet<SnapshotPoint>| {
             cuts.len()
-                + 100 * (usize::from(cuts.contains(&Cut(2)) && cuts.contains(&Cut(3))) + usize::from(cuts.contains(&Cut(4))))
+                + 100
+                    * (usize::from(cuts.contains(&SnapshotPoint(2)) && cuts.contains(&SnapshotPoint(3)))
+                        + usize::from(cuts.contains(&SnapshotPoint(4))))
         };
-        let chosen = |lack| sacrifice(&[1, 2, 3, 4].map(Cut), |cuts| frees(cuts) >= lack);
-        assert_eq!([50, 150, 250].map(chosen), [Some([2, 3].map(Cut).into()), Some([2, 3, 4].map(Cut).into()), None]);
+        let chosen = |lack| sacrifice(&[1, 2, 3, 4].map(SnapshotPoint), |cuts| frees(cuts) >= lack);
+        assert_eq!(
+            [50, 150, 250].map(chosen),
+            [Some([2, 3].map(SnapshotPoint).into()), Some([2, 3, 4].map(SnapshotPoint).into()), None]
+        );
     }
 
     #[test]

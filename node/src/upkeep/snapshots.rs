@@ -10,7 +10,7 @@ use crate::report::snapshots::names_of;
 use crate::report::status::{BLOCK, SpaceUse};
 use crate::snapshots::Task;
 use crate::snapshots::schedule::{self, Periods};
-use cluster::config::{Config, Cut, Level, Life, Origin, RetentionCommand, Snapshots};
+use cluster::config::{Config, Level, Life, Origin, RetentionCommand, SnapshotPoint, Snapshots};
 use cluster::{FsId, VecMap, VecSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,13 +42,13 @@ enum Job {
 }
 
 /// The passing snapshots whose daemons have ended.
-fn abandoned(config: &Config, snapshots: &Snapshots) -> VecSet<Cut> {
+fn abandoned(config: &Config, snapshots: &Snapshots) -> VecSet<SnapshotPoint> {
     let abandoned = snapshots.all.iter().filter(|snapshot| snapshot.passing_for().is_some_and(|life| config.has_ended(life)));
     abandoned.map(|snapshot| snapshot.number).collect()
 }
 
 /// The snapshots whose date has come, and that nobody holds.
-fn expired(config: &Config, id: FsId, now: u64) -> VecSet<Cut> {
+fn expired(config: &Config, id: FsId, now: u64) -> VecSet<SnapshotPoint> {
     let due = config.snapshots_of(id).shown().filter(|snapshot| config.expiry_of(id, snapshot).is_some_and(|date| date <= now));
     due.map(|snapshot| snapshot.number).filter(|number| !config.retention_of(id).holds(*number)).collect()
 }
@@ -65,12 +65,12 @@ impl Job {
     fn is_due(self, node: &Node, config: &Config, id: FsId) -> bool {
         let snapshots = config.snapshots_of(id);
         match self {
-            Job::Settle => snapshots.ledger.is_some() && node.open.lock().contains_key(&id),
+            Job::Settle => snapshots.quota_file.is_some() && node.open.lock().contains_key(&id),
             _ if config.up().first() != Some(&node.cluster.local()) => false,
             Job::Schedule => snapshots.schedule.is_some(),
             Job::Abandon => !abandoned(config, snapshots).is_empty(),
             Job::Sweep => snapshots.unswept.is_some(),
-            Job::Count | Job::Forget => snapshots.ledger.is_some(),
+            Job::Count | Job::Forget => snapshots.quota_file.is_some(),
             Job::Expire => !expired(config, id, node.wall_seconds()).is_empty(),
             Job::Release => !ended_holders(config, id).is_empty(),
         }
@@ -150,13 +150,15 @@ impl Node {
     async fn delete_aloud(
         &self,
         id: FsId,
-        numbers: VecSet<Cut>,
+        numbers: VecSet<SnapshotPoint>,
         warns: bool,
         text: impl FnOnce(String) -> String,
     ) -> Outcome<()> {
         let before = self.config();
         self.delete_snapshots(id, numbers.clone()).await?;
-        let gone = VecSet::from_iter(numbers.into_iter().filter(|cut| self.config().snapshots_of(id).numbered(*cut).is_none()));
+        let gone = VecSet::from_iter(
+            numbers.into_iter().filter(|snapshot_point| self.config().snapshots_of(id).numbered(*snapshot_point).is_none()),
+        );
         if !gone.is_empty() {
             self.events().add(Kind::Task, warns, text(names_of(before.snapshots_of(id), &gone)));
         }
@@ -252,8 +254,8 @@ mod tests {
             retention.expiries.insert(all.add(1, Title { origin, ..Title::default() }), Expiry::At(100));
         }
         let lives = [0, 1].map(|incarnation| Life(NodeId(2), Incarnation(incarnation)));
-        retention.work.extend(lives.map(|life| (life, [(Cut(2), Work::Mount)].into())));
-        assert_eq!([99, 100].map(|now| expired(&config, id, now)), [VecSet::new(), [Cut(1), Cut(5)].into()]);
+        retention.work.extend(lives.map(|life| (life, [(SnapshotPoint(2), Work::Mount)].into())));
+        assert_eq!([99, 100].map(|now| expired(&config, id, now)), [VecSet::new(), [SnapshotPoint(1), SnapshotPoint(5)].into()]);
         assert_eq!(ended_holders(&config, id), lives[..1]);
     }
 }

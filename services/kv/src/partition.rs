@@ -89,13 +89,20 @@ pub struct Partition {
     /// The memory at which the partition refuses to grow.
     pub bytes_max: u64,
     /// The space of its log.
-    pub room: Room,
+    pub free_space: Room,
 }
 
 impl Partition {
     /// An empty partition without a limit.
     pub fn new(share: Share) -> Partition {
-        Partition { table: Table::default(), share, now: Millis(0), effects: Vec::new(), bytes_max: u64::MAX, room: Room::Plenty }
+        Partition {
+            table: Table::default(),
+            share,
+            now: Millis(0),
+            effects: Vec::new(),
+            bytes_max: u64::MAX,
+            free_space: Room::Plenty,
+        }
     }
 
     /// Applies an effect from the log.
@@ -136,7 +143,7 @@ impl Partition {
 
     /// Moves the clock towards `now`. Returns false if many keys have ended, so that it needs another call.
     pub fn advance(&mut self, now: Millis) -> bool {
-        if self.room == Room::None {
+        if self.free_space == Room::None {
             return true;
         }
         let last = self.table.deadlines().take_while(|deadline| *deadline < now).nth(EXPIRY_STEP);
@@ -185,7 +192,7 @@ impl Partition {
 
     /// The most that commands may do now.
     pub(crate) fn allows(&self) -> Access {
-        match self.room {
+        match self.free_space {
             Room::None => Access::Reads,
             Room::Plenty if self.bytes() < self.bytes_max => Access::Grows,
             _ => Access::Shrinks,
@@ -193,7 +200,7 @@ impl Partition {
     }
 
     pub(crate) fn refusal(&self) -> Reply {
-        Reply::error(match self.room {
+        Reply::error(match self.free_space {
             Room::Plenty => "OOM command not allowed when used memory > 'maxmemory'.",
             _ => "OOM command not allowed while the disks of the cluster are full.",
         })

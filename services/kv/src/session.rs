@@ -135,8 +135,8 @@ impl Session {
                 return Ending::Closed;
             }
             let is_backed_up = self.is_admitted && self.output.len() >= OUTPUT_BYTES_MAX;
-            let room = if is_backed_up { BACKLOG_BYTES_MAX } else { REQUEST_BYTES_MAX + READ_BYTES };
-            let reads = has_input && !is_over && self.input.len() < room;
+            let free_space = if is_backed_up { BACKLOG_BYTES_MAX } else { REQUEST_BYTES_MAX + READ_BYTES };
+            let reads = has_input && !is_over && self.input.len() < free_space;
             self.fit_buffers();
             let has_output = !self.output.is_empty();
             tokio::select! {

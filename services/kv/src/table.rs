@@ -500,13 +500,13 @@ mod tests {
         for effects in cases {
             let mut table = Table::default();
             effects.into_iter().for_each(|effect| table.apply(effect));
-            let room = match &table.get(&key).unwrap().value {
+            let free_space = match &table.get(&key).unwrap().value {
                 Value::Hash(fields) => fields.capacity(),
                 Value::List(items) => items.capacity(),
                 Value::Set(members) => members.capacity(),
                 Value::String(_) => unreachable!(),
             };
-            assert!(room <= 4, "{room}");
+            assert!(free_space <= 4, "{free_space}");
         }
     }
 }

@@ -166,9 +166,9 @@ async fn full_stores_only_shrink() {
     store.first().bytes_max = 1;
     let replies = store.ask("set a 1;set b 1;multi;del a;set b 1;exec;get a").await;
     assert!(replies.matches("-OOM").count() == 2 && replies.ends_with("$1 1"), "{replies}");
-    store.first().room = Room::None;
+    store.first().free_space = Room::None;
     assert!(store.ask("del a").await.contains("disks"));
-    store.first().room = Room::Little;
+    store.first().free_space = Room::Little;
     assert_eq!(store.ask("del a").await, ":1");
     assert!(store.ask("spop s 9").await.contains("disks"));
 }

@@ -29,7 +29,7 @@ pub(super) struct Post(Mutex<VecMap<NodeId, Arc<Outbox>>>);
 
 impl Post {
     /// Whether the outbox for a node surely takes the notes of one more turn.
-    pub(super) fn has_room(&self, to: NodeId) -> bool {
+    pub(super) fn has_space(&self, to: NodeId) -> bool {
         self.0.lock().get(&to).is_none_or(|outbox| outbox.bytes.lock().len() < BACKLOG_BYTES)
     }
 

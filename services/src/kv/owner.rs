@@ -224,13 +224,13 @@ impl Owner<'_> {
     /// Returns the number of calls that have waited for a flush.
     async fn turn(&mut self) -> Outcome<usize> {
         let calls = &self.home.services.calls;
-        for (_, deferred) in self.deferred.iter_mut().filter(|(node, _)| calls.has_room(**node)) {
+        for (_, deferred) in self.deferred.iter_mut().filter(|(node, _)| calls.has_space(**node)) {
             std::mem::take(deferred).into_values().rev().for_each(|call| self.backlog.push_front(call));
         }
         self.deferred.retain(|_, deferred| !deferred.is_empty());
         let sizes = self.backlog.iter().scan(0, |sum, call| Some(std::mem::replace(sum, *sum + call.body.len())));
         let count = sizes.take_while(|before| *before < TURN.2).count();
-        self.make_room(self.backlog.iter().take(count).map(|call| call.body.len() as u64).sum()).await;
+        self.make_space(self.backlog.iter().take(count).map(|call| call.body.len() as u64).sum()).await;
         self.home.until_sure().await?;
         let (began, mut answers, mut record, mut bytes) = (Instant::now(), Vec::new(), Vec::new(), 0);
         self.partition.bytes_max = self.home.spec(|spec| spec.store.as_ref().map_or(0, StoreSpec::partition_bytes));
@@ -240,7 +240,7 @@ impl Owner<'_> {
         self.log_effects(&mut record);
         for _ in 0..count {
             let Some(call) = self.backlog.pop_front() else { break };
-            if !calls.has_room(call.ticket.caller.node) {
+            if !calls.has_space(call.ticket.caller.node) {
                 self.deferred.entry(call.ticket.caller.node).or_default().insert(call.ticket.number, call);
             } else if let Some((call, answer)) = self.perform(call, &mut record).await {
                 bytes += answer.len();
@@ -260,20 +260,20 @@ impl Owner<'_> {
         answers.into_iter().for_each(|(call, answer)| self.home.services.calls.answer(&call, answer));
         self.wake_waiters();
         self.begin_compaction();
-        let (keys, bytes, has_room) = (self.partition.keys(), self.partition.bytes(), self.partition.room == Room::Plenty);
-        self.home.report(Figures::Store(Usage { keys, bytes, is_full: bytes >= self.partition.bytes_max, has_room }));
+        let (keys, bytes, has_space) = (self.partition.keys(), self.partition.bytes(), self.partition.free_space == Room::Plenty);
+        self.home.report(Figures::Store(Usage { keys, bytes, is_full: bytes >= self.partition.bytes_max, has_space }));
         Ok(flushed)
     }
 
     /// Reserves the space for calls of this size, and tells the partition what it may do.
-    async fn make_room(&mut self, bytes: u64) {
+    async fn make_space(&mut self, bytes: u64) {
         let needed = 2 * bytes + SLACK_BYTES;
-        if self.full_until.map_or(self.journal.room() < needed + SPARE_BYTES, |until| until <= Instant::now()) {
+        if self.full_until.map_or(self.journal.free_space() < needed + SPARE_BYTES, |until| until <= Instant::now()) {
             self.full_until = self.journal.reserve(needed + SPARE_BYTES).await.err().map(|_| Instant::now() + RETRY);
         }
-        self.partition.room = match self.full_until {
+        self.partition.free_space = match self.full_until {
             None => Room::Plenty,
-            Some(_) if self.journal.room() >= needed => Room::Little,
+            Some(_) if self.journal.free_space() >= needed => Room::Little,
             Some(_) => Room::None,
         };
     }
@@ -300,8 +300,8 @@ impl Owner<'_> {
         }
         if self.log_effects(record) {
             // On a full pool, a large answer does not fit. A successor then closes the client's connection instead.
-            let fits =
-                self.partition.room == Room::Plenty || (record.len() + answer.len()) as u64 + SLACK_BYTES <= self.journal.room();
+            let fits = self.partition.free_space == Room::Plenty
+                || (record.len() + answer.len()) as u64 + SLACK_BYTES <= self.journal.free_space();
             Entry::Answer(call.ticket, if fits { answer.clone() } else { NO_REPLIES }).put(record);
         }
         Some((call, answer))

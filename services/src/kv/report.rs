@@ -19,7 +19,8 @@ pub struct Usage {
     /// Whether that has reached its limit.
     pub is_full: bool,
     /// Whether the pool has space for its log.
-    pub has_room: bool,
+    #[serde(rename = "has_room")]
+    pub has_space: bool,
 }
 
 impl Service {
@@ -56,9 +57,9 @@ impl World {
     pub(crate) fn add_partitions(&self, whole: &Service, summary: &mut ServiceStatus) {
         for (part, store) in self.catalog.parts(&whole.name).filter_map(|part| Some((part, part.spec.store.as_ref()?))) {
             let ServiceStatus { seat, state, node, term, reason, .. } = self.status_of(part);
-            let Usage { keys, bytes, is_full, has_room } = self.usage(part).unwrap_or_default();
+            let Usage { keys, bytes, is_full, has_space } = self.usage(part).unwrap_or_default();
             match (summary.state, state) {
-                (ServiceState::Running, ServiceState::Running) if is_full || !has_room => {
+                (ServiceState::Running, ServiceState::Running) if is_full || !has_space => {
                     summary.reason = "refuses writes".into()
                 }
                 (ServiceState::Running, ServiceState::Running) => {}
@@ -77,7 +78,7 @@ impl World {
             return Some(Problem { code: "kv_down".into(), level, what: format!("{title} {}", status.reason), action });
         }
         let (why, action) = match self.usage(part)? {
-            Usage { has_room: false, .. } => ("the disks are full".into(), "free some space, or add a disk"),
+            Usage { has_space: false, .. } => ("the disks are full".into(), "free some space, or add a disk"),
             Usage { is_full: true, bytes, .. } => {
                 (format!("its keys take {}", human(bytes)), "delete keys, or raise max_memory with 'pulsar apply'")
             }

@@ -256,7 +256,7 @@ impl<'a> Leader<'a> {
                 None => inbox.recv().await.ok_or_else(|| Failure::new("another term has begun"))?,
             };
             let (mut book, mut old) = (self.book.lock().await, Vec::new());
-            let (log, lacks_room) = (&book.council.log, |journal: &Journal<'_>| journal.room() < SPARE_BYTES);
+            let (log, lacks_room) = (&book.council.log, |journal: &Journal<'_>| journal.free_space() < SPARE_BYTES);
             let (mut count, mut bytes) = (log.end() - log.decided, log.bytes_from(log.decided));
             if lacks_room(&book.journal) && full_until <= Instant::now() && book.journal.reserve(SPARE_BYTES).await.is_err() {
                 full_until = Instant::now() + SLACK;
@@ -271,8 +271,8 @@ impl<'a> Leader<'a> {
                 && let Some(caller) = next.take()
             {
                 (count, bytes, next) = (count + 1, bytes + caller.body.len(), inbox.try_recv().ok());
-                let has_room = !lacks_room(&book.journal) && (book.record.len() as u64) < left;
-                old.extend(self.admit(&mut book, caller, has_room));
+                let has_space = !lacks_room(&book.journal) && (book.record.len() as u64) < left;
+                old.extend(self.admit(&mut book, caller, has_space));
             }
             self.settle(&mut book).await?;
             drop(changes.borrow_and_update());
@@ -288,7 +288,7 @@ impl<'a> Leader<'a> {
     }
 
     /// Logs a new call, or answers a repeated one. Returns the caller if only the journal has its verdict.
-    fn admit(&self, book: &mut Book<'a>, caller: Incoming, has_room: bool) -> Option<Search> {
+    fn admit(&self, book: &mut Book<'a>, caller: Incoming, has_space: bool) -> Option<Search> {
         let mut call: Call = postcard::from_bytes(&caller.body).ok()?;
         let id =
             call.id.get_or_insert_with(|| [b"node ", &encode(&(caller.ticket.caller, caller.ticket.number))[..]].concat().into());
@@ -303,7 +303,7 @@ impl<'a> Leader<'a> {
                 }
             }
             // The refusal is not in the log, so the call must never enter it in this term.
-            None if !has_room || book.refused.recall(caller.ticket) != Recall::New => {
+            None if !has_space || book.refused.recall(caller.ticket) != Recall::New => {
                 book.refused.remember(caller.ticket, Bytes::new());
                 Err(Refusal::Full)
             }

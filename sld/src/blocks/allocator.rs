@@ -133,7 +133,7 @@ impl Region {
                     at = kept.end;
                     continue;
                 }
-                let n = self.run(i, room(i, count, kept));
+                let n = self.run(i, free_space(i, count, kept));
                 if n == count {
                     return Some((i, n));
                 }
@@ -148,7 +148,7 @@ impl Region {
 }
 
 /// Number of blocks from `i` on before the next kept range, up to `count`.
-fn room(i: u32, count: u32, kept: &[Range<u32>]) -> u32 {
+fn free_space(i: u32, count: u32, kept: &[Range<u32>]) -> u32 {
     kept.iter().filter(|k| k.end > i).map(|k| k.start.saturating_sub(i)).fold(count, u32::min)
 }
 
@@ -275,7 +275,7 @@ impl Allocator {
 
     /// Keeps blocks for a file that has recently got `len` blocks, up to the next one that is in use or kept for another file.
     fn keep_after(&mut self, id: RegionId, first: u32, len: u32) {
-        let ahead = room(first, len.clamp(AHEAD.0, AHEAD.1), &self.kept(id));
+        let ahead = free_space(first, len.clamp(AHEAD.0, AHEAD.1), &self.kept(id));
         let kept = first..first + self.regions.get(&id).map_or(0, |r| r.run(first, ahead));
         self.growing.push_back(Growing { region: id, kept, len });
         if self.growing.len() > GROWING_MAX {
@@ -357,7 +357,7 @@ impl Allocator {
             && let Some(r) = self.regions.get(&id).filter(|r| suits(id, r))
         {
             let kept = kept(id);
-            let next = r.run(i, room(i, count, &kept));
+            let next = r.run(i, free_space(i, count, &kept));
             if next > 0 {
                 return Some((id, i, next));
             }

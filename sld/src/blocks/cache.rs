@@ -158,7 +158,7 @@ impl<W> Cache<W> {
         let data = self.cold.peek(&block).filter(|(owner, _)| *owner == object)?.1.unpack();
         self.pop_cold(block);
         self.recent.put(block, Whole { object, data: data.clone() });
-        self.make_room();
+        self.make_space();
         Some(data)
     }
 
@@ -209,7 +209,7 @@ impl<W> Cache<W> {
             self.owned.insert((object, block));
             self.recent.put(block, Whole { object, data });
         }
-        self.make_room();
+        self.make_space();
     }
 
     /// Caches a block or a run that has become durable, unless it is part of a stream.
@@ -234,7 +234,7 @@ impl<W> Cache<W> {
         let unread = (self.is_stream(blocks[0].0) && !self.passed.contains(&start)).then_some(blocks.len());
         let blocks = blocks.iter().map(|(_, data)| data.clone()).collect();
         self.put(start, Data { object, blocks, is_owned: true, unread, last: None });
-        self.make_room();
+        self.make_space();
     }
 
     fn put(&mut self, start: BlockNo, entry: Data) {
@@ -266,7 +266,7 @@ impl<W> Cache<W> {
         }
     }
 
-    fn make_room(&mut self) {
+    fn make_space(&mut self) {
         while self.recent.len() * WHOLE_BYTES > self.bytes_max / RECENT_SHARE
             && let Some((block, whole)) = self.recent.pop_lru()
         {

@@ -115,7 +115,7 @@ pub struct Situation {
     /// A promise keeps the allocator out of some mirrors until that revision ends.
     pub is_withholding: bool,
     /// The number of blocks that the file system can take from the pool.
-    pub room: u64,
+    pub free_space: u64,
     /// The same, once copies have vacated their areas.
     pub room_soon: u64,
     /// An extension should wait for the clearing.
@@ -161,7 +161,7 @@ impl Search {
     pub fn next(&mut self, found: Found, now: Situation) -> Next {
         self.has_recalled |= (self.last, found) == (Some(Next::AwaitFrees), Found::Nothing);
         let next = if self.goal == Goal::Wish { self.for_wish(found, now) } else { self.for_need(found, now) };
-        let expects_room = now.is_early || now.room_soon > now.room;
+        let expects_room = now.is_early || now.room_soon > now.free_space;
         self.obstacle = match found {
             _ if next == Next::AwaitPool => Some(Cause::Pool),
             Found::Late(cause) => Some(cause),
@@ -170,7 +170,7 @@ impl Search {
         };
         match next {
             Next::Lease => (self.began, self.asked_at) = ((now.entered, now.has_suspects), 0),
-            Next::Grow => (self.has_grown, self.asked_at) = (true, now.room),
+            Next::Grow => (self.has_grown, self.asked_at) = (true, now.free_space),
             Next::FlushFrees => self.has_flushed = true,
             Next::EnterSuspects => self.is_in_suspects = true,
             _ => {}
@@ -179,7 +179,7 @@ impl Search {
     }
 
     fn for_need(&self, found: Found, now: Situation) -> Next {
-        let can_grow = now.room > self.asked_at;
+        let can_grow = now.free_space > self.asked_at;
         match (self.last.filter(|last| last.has_turn()), found) {
             _ if now.is_cut_off => Next::AwaitCluster,
             _ if now.is_withholding => Next::AwaitPromise,
@@ -213,7 +213,7 @@ impl Search {
     fn last_resort(&self, now: Situation) -> Next {
         let has_seen_all = !now.has_suspects || self.is_in_suspects;
         match self.goal {
-            _ if now.room_soon > now.room => Next::AwaitPool,
+            _ if now.room_soon > now.free_space => Next::AwaitPool,
             _ if has_seen_all && now.may_recall && !self.has_recalled => Next::AwaitFrees,
             _ if has_seen_all => Next::Full,
             Goal::Repair => Next::EnterSuspects,
@@ -227,7 +227,7 @@ impl Search {
             _ if now.is_cut_off || now.has_away || now.has_suspects => Next::Full,
             (None, _) => Next::AwaitTurn,
             (Some(Next::AwaitTurn), _) | (Some(Next::Grow), Found::Something) => Next::Lease,
-            (_, Found::Scraps(free)) if may_grow && free < SPARE_MAX.min(now.room / SPARE_SHARE) => Next::Grow,
+            (_, Found::Scraps(free)) if may_grow && free < SPARE_MAX.min(now.free_space / SPARE_SHARE) => Next::Grow,
             _ => Next::Full,
         }
     }
@@ -282,7 +282,7 @@ mod tests {
     }
 
     fn with_room() -> Situation {
-        Situation { room: 800, room_soon: 800, ..Situation::default() }
+        Situation { free_space: 800, room_soon: 800, ..Situation::default() }
     }
 
     #[test]

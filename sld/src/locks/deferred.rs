@@ -46,11 +46,11 @@ impl Deferred {
         }
         let before = waiting.len();
         if before > self.max {
-            let mut room = self.max;
+            let mut free_space = self.max;
             waiting.retain(|(from, message)| {
                 let Some(epoch) = repeated(message) else { return true };
-                let keeps = room > 0 && !self.dropped.contains_key(from);
-                room -= usize::from(keeps);
+                let keeps = free_space > 0 && !self.dropped.contains_key(from);
+                free_space -= usize::from(keeps);
                 if !keeps {
                     self.drop_of(*from, epoch);
                 }

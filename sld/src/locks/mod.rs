@@ -65,8 +65,8 @@ mod tests {
             Self::with_room(seed, usize::MAX)
         }
 
-        /// `room` is the number of early requests that each master can keep.
-        fn with_room(seed: u64, room: usize) -> World {
+        /// `free_space` is the number of early requests that each master can keep.
+        fn with_room(seed: u64, free_space: usize) -> World {
             let mut w = World {
                 random: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
                 epoch: 0,
@@ -74,7 +74,7 @@ mod tests {
                 adopted: NODES.iter().map(|n| (*n, (0, VecMap::new()))).collect(),
                 clients: NODES.iter().map(|n| (*n, LockClient::new(*n))).collect(),
                 masters: NODES.iter().map(|n| (*n, LockMaster::default())).collect(),
-                deferred: NODES.iter().map(|n| (*n, Deferred::new(room))).collect(),
+                deferred: NODES.iter().map(|n| (*n, Deferred::new(free_space))).collect(),
                 dropped: 0,
                 wire: VecMap::new(),
                 open: BTreeMap::new(),

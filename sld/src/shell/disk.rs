@@ -2,12 +2,12 @@
 //!
 //! One mutex guards write-behind, cache and allocator together, and a commit is one short section under it.
 
-use super::cut::Gate;
 use super::fetch::Fetched;
 use super::handover::Handovers;
 use super::losses::Losses;
 use super::node::Node;
 use super::recall::Recaller;
+use super::snapshot_point::Gate;
 use crate::api::{Block, Content, ObjectId, Purpose, Upcalls, Usage, Use, ZEROS};
 use crate::blocks::allocator::{Allocator, Outcome, Question, RegionId};
 use crate::blocks::cache::Cache;

@@ -19,7 +19,7 @@ use crate::blocks::allocator::Outcome;
 use crate::blocks::search::Goal;
 use crate::calls::{self, Cause, waiting_for};
 use bytes::Bytes;
-use cluster::config::{Cut, Level};
+use cluster::config::{Level, SnapshotPoint};
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Incarnation};
 use mirror::{BlockWrite, MirrorError, Tag, Version, WriteGroup};
 use std::sync::Arc;
@@ -78,7 +78,7 @@ struct Sent {
     tenure: Arc<Tenure>,
     extents: Vec<Extent>,
     /// The newest cut, and the number of reverts, before the first block has left.
-    since: (Cut, u64),
+    since: (SnapshotPoint, u64),
     is_linked: AtomicBool,
 }
 

@@ -299,8 +299,8 @@ impl Disk for PulsarDisk {
         Box::pin(self.shared.recall_frees())
     }
 
-    fn has_room(&self, blocks: u64) -> BoxFuture<'_, Result<bool, DiskError>> {
-        Box::pin(self.shared.has_room(blocks))
+    fn has_space(&self, blocks: u64) -> BoxFuture<'_, Result<bool, DiskError>> {
+        Box::pin(self.shared.has_space(blocks))
     }
 
     fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {

@@ -2,7 +2,6 @@
 
 mod acquire;
 mod commit;
-mod cut;
 mod disk;
 mod driver;
 mod early;
@@ -22,6 +21,7 @@ mod recall;
 mod release;
 mod returning;
 mod search;
+mod snapshot_point;
 mod suspects;
 mod usage;
 mod view;

@@ -80,7 +80,7 @@ impl DiskShared {
         Ok(())
     }
 
-    pub(super) async fn has_room(self: &Arc<Self>, blocks: u64) -> Result<bool, DiskError> {
+    pub(super) async fn has_space(self: &Arc<Self>, blocks: u64) -> Result<bool, DiskError> {
         let mut free = self.count_afresh().await?;
         if blocks <= free || !self.may_recall() {
             return Ok(blocks <= free);

@@ -152,8 +152,8 @@ impl DiskShared {
         let (_, planned) = known.unwrap_or_else(|| {
             let planned = Situation {
                 revision: config.revision(),
-                room: config.room_for(self.fs),
-                room_soon: config.room_soon_for(self.fs),
+                free_space: config.space_for(self.fs),
+                room_soon: config.space_soon_for(self.fs),
                 is_early: config.is_early_to_extend(self.fs),
                 has_away: self.mirrors_in(config).iter().any(|(mirror, _)| !is_within_reach(config, *mirror)),
                 has_suspects: !config.suspects(self.fs).is_empty(),

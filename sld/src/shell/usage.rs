@@ -83,7 +83,7 @@ impl DiskShared {
             }
         }
         let config = self.config();
-        let (mirrors, pooled) = (self.mirrors_in(&config), config.room_soon_for(self.fs));
+        let (mirrors, pooled) = (self.mirrors_in(&config), config.space_soon_for(self.fs));
         let (spaces, is_all) = self.free_counts(&config).await?;
         let mut state = self.state.lock();
         let state = &mut *state;

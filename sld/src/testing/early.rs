@@ -5,7 +5,7 @@ use crate::api::{
     Content, Disk, DiskError, EarlyBar, EarlyData, Extent, Mode, ObjectId, Operation, TokenSet, Use, Write, WriteClass,
 };
 use bytes::Bytes;
-use cluster::config::Cut;
+use cluster::config::SnapshotPoint;
 use cluster::{BLOCK_SIZE, BlockNo};
 use mirror::Tag;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +17,7 @@ struct Sent {
     disk: MemoryDisk,
     extents: Vec<Extent>,
     tag: Tag,
-    cut: Cut,
+    snapshot_point: SnapshotPoint,
     is_linked: AtomicBool,
     _token: TokenSet,
 }
@@ -37,7 +37,7 @@ impl EarlyData for Sent {
     }
 
     fn can_link(&self) -> bool {
-        self.cut == self.disk.snapshots().made
+        self.snapshot_point == self.disk.snapshots().made
     }
 
     fn linked(&self) {
@@ -76,8 +76,9 @@ impl MemoryDisk {
     }
 
     pub(super) async fn send(&self, near: BlockNo, tag: Tag, mut data: Bytes) -> Option<Box<dyn EarlyData>> {
-        let (token, cut, mut done) = (self.try_acquire(&[(TOKEN, Mode::Shared)])?, self.snapshots().made, 0);
-        let mut sent = Sent { disk: self.clone(), extents: Vec::new(), tag, cut, is_linked: false.into(), _token: token };
+        let (token, snapshot_point, mut done) = (self.try_acquire(&[(TOKEN, Mode::Shared)])?, self.snapshots().made, 0);
+        let mut sent =
+            Sent { disk: self.clone(), extents: Vec::new(), tag, snapshot_point, is_linked: false.into(), _token: token };
         while !data.is_empty() {
             let blocks = self.try_alloc(Use::Data, Some(near), (data.len() / BLOCK_SIZE) as u32)?;
             sent.write(blocks, tag.nth(done), Content::Data(data.split_to(blocks.len as usize * BLOCK_SIZE)));

@@ -52,7 +52,7 @@ async fn a_full_disk_sends_few_notices() {
     assert!(is_full(&disk).await && is_full(&disk).await);
     assert_eq!(recalls.load(Relaxed), 2, "a program that tries again must see a removal in between");
     for _ in 0..500 {
-        assert!(is_full(&disk).await && disk.has_room(1000).await == Ok(false));
+        assert!(is_full(&disk).await && disk.has_space(1000).await == Ok(false));
     }
     let allowed = 9 + began.elapsed().as_millis() / 100;
     assert!(u128::from(recalls.load(Relaxed)) <= allowed.min(300), "{recalls:?} in {:?}", began.elapsed());

@@ -116,7 +116,7 @@ async fn queued_writers_also_await_the_pool() {
     // The pool gets some room, but too little for an extension.
     clear(&world, MirrorId(2));
     let (config, disk) = (world.group.config(), world.disk(1));
-    assert!(config.room_for(FS) > 0 && config.is_early_to_extend(FS));
+    assert!(config.space_for(FS) > 0 && config.is_early_to_extend(FS));
     disk.alloc(Use::Data, None, REGION).await.unwrap();
     tokio::select! {
         biased;
@@ -146,7 +146,7 @@ async fn a_hung_disk_causes_no_growth() {
     let world = pooled().await;
     release_all(&world).await;
     (2..=3).for_each(|mirror| clear(&world, MirrorId(mirror)));
-    assert!(world.group.config().room_for(FS) > 0);
+    assert!(world.group.config().space_for(FS) > 0);
     world.store.hang_regions(true);
     causes_of_writer(&world).await;
     assert_eq!(world.disk(1).mirrors().len(), 1);

@@ -236,7 +236,7 @@ impl Round<'_> {
         for at in usize::from(self.twist == Twist::Revert)..self.writers.len() {
             if self.world.rng.percent(share) {
                 let writes = may_write && self.world.rng.percent(40);
-                if writes && !self.world.has_room() {
+                if writes && !self.world.has_space() {
                     self.weaken(Verdict::MayLoseSpace);
                 }
                 self.writers[at].visit(self.world, self.witness, writes).await?;

@@ -206,7 +206,7 @@ impl Run<'_> {
                 if self.world.rng.percent(50) { self.world.kill(victim) } else { self.world.power_off(victim) }
             }
             0..=5 if !down.is_empty() => self.bring_back(&down).await?,
-            6 | 7 if calm && spare && self.side.is_some() && self.world.is_steady() && self.world.has_room() => {
+            6 | 7 if calm && spare && self.side.is_some() && self.world.is_steady() && self.world.has_space() => {
                 self.absence(victim).await.map_err(|e| format!("{e}\n{}", self.world.dump()))?;
             }
             6 | 7 if calm && spare => {
@@ -259,18 +259,18 @@ impl Run<'_> {
             pause(&mut world.rng, 10).await;
             world.isolate(victim);
             world.declared_dead(victim).await?;
-            let cut = (!has_calls).then(|| tokio::spawn(snapshots::take(taker, world.rng.next_u64())));
+            let snapshot_point = (!has_calls).then(|| tokio::spawn(snapshots::take(taker, world.rng.next_u64())));
             side.work(world, &others).await?;
             world.heal();
-            world.returned().await.map(|()| cut)
+            world.returned().await.map(|()| snapshot_point)
         };
-        let (worked, cut) = tokio::join!(biased; work(if has_calls { 12 } else { 0 }), away);
-        let cut = cut?;
+        let (worked, snapshot_point) = tokio::join!(biased; work(if has_calls { 12 } else { 0 }), away);
+        let snapshot_point = snapshot_point?;
         if let Some((_, report)) = world.taps.lock().returns[known..].iter().find(|(_, report)| report.dropped > 0) {
             return Err(format!("no other node has used the files of n{}, but its return ends with {report:?}", victim + 1));
         }
-        if let Some((album, cut)) = album.as_mut().zip(cut) {
-            let taken = tokio::time::timeout(PATIENCE, cut).await.map_err(|_| "a cut does not finish")?;
+        if let Some((album, snapshot_point)) = album.as_mut().zip(snapshot_point) {
+            let taken = tokio::time::timeout(PATIENCE, snapshot_point).await.map_err(|_| "a cut does not finish")?;
             album.add(world, taken.map_err(|e| e.to_string())?, oracle, comparer)?;
         }
         worked

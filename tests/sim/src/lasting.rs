@@ -143,7 +143,7 @@ impl Program {
 pub async fn run(world: &mut World, has_faults: bool) -> Result<(), String> {
     let config = world.config().ok_or("no node is up")?;
     // Two nodes must be able to hold all files.
-    let space = (config.size_of(world.fs) + config.room_for(world.fs)) * cluster::BLOCK_SIZE as u64;
+    let space = (config.size_of(world.fs) + config.space_for(world.fs)) * cluster::BLOCK_SIZE as u64;
     let budget = space * 45 / 100 / (world.len() * PROGRAMS) as u64;
     let (mut tasks, mut diaries) = (Vec::new(), Vec::new());
     for node in 0..world.len() {

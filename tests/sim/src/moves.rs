@@ -60,8 +60,8 @@ impl World {
     }
 
     /// Whether the file system can grow by so much that no node needs the regions of an absent one.
-    pub(super) fn has_room(&self) -> bool {
-        self.config().is_some_and(|config| config.room_for(self.fs) >= self.len() as u64 * u64::from(mirror::REGION_BLOCKS))
+    pub(super) fn has_space(&self) -> bool {
+        self.config().is_some_and(|config| config.space_for(self.fs) >= self.len() as u64 * u64::from(mirror::REGION_BLOCKS))
     }
 
     /// Whether the running nodes can decide.

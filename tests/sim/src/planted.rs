@@ -6,8 +6,8 @@ use super::Planted;
 use cluster::config::{Applied, Command, Config, MemberState, PoolCommand, Standing, Step, Tenancies};
 use cluster::transport::{PathFault, Receipt};
 use cluster::{
-    BoxFuture, Channel, Cluster, DiskId, Epoch, Incarnation, Instant, Layer, Message, NodeId, PeerWatcher, ProposeError,
-    Receiver, Roll, Transport, VecMap, View, watch,
+    BoxFuture, Channel, Cluster, DiskId, Epoch, Incarnation, Instant, Layer, MemberList, Message, NodeId, PeerWatcher,
+    ProposeError, Receiver, Transport, VecMap, View, watch,
 };
 use std::sync::Arc;
 
@@ -55,8 +55,8 @@ impl Transport for Wire {
     fn register(&self, channel: Channel, receiver: Arc<dyn Receiver>) {
         self.inner.register(channel, receiver);
     }
-    fn configure(&self, incarnation: Incarnation, roll: &Roll) {
-        self.inner.configure(incarnation, roll);
+    fn configure(&self, incarnation: Incarnation, member_list: &MemberList) {
+        self.inner.configure(incarnation, member_list);
     }
     fn watch(&self, watcher: Arc<dyn PeerWatcher>) {
         self.inner.watch(watcher);

@@ -8,7 +8,7 @@ use super::concurrent::{self, Shared};
 use super::exact;
 use super::world::{FS_NAME, PATIENCE, World};
 use crate::driver::NodeDriver;
-use cluster::config::{Cut, Origin, Snapshot};
+use cluster::config::{Origin, Snapshot, SnapshotPoint};
 use cluster::testing::Rng;
 use cluster::{BLOCK_SIZE, BlockNo};
 use fs::ops::Detail;
@@ -74,7 +74,7 @@ pub(super) async fn take(node: Arc<Node>, number: u64) -> Result<Snapshot, Strin
     node.take_snapshot(FS_NAME, format!("s{number}"), Origin::Manual, None, None).await.map_err(|e| e.message)
 }
 
-pub(super) async fn delete(node: &Node, numbers: impl IntoIterator<Item = Cut>) -> Result<(), String> {
+pub(super) async fn delete(node: &Node, numbers: impl IntoIterator<Item = SnapshotPoint>) -> Result<(), String> {
     let (id, _) = node.filesystem(FS_NAME).await.map_err(|e| e.message)?;
     node.delete_snapshots(id, numbers.into_iter().collect()).await.map_err(|e| e.message)
 }
@@ -193,7 +193,7 @@ impl Picture {
 
 /// The snapshots of the concurrent workload.
 #[derive(Default)]
-pub struct Gallery(Mutex<BTreeMap<Cut, Arc<Picture>>>);
+pub struct Gallery(Mutex<BTreeMap<SnapshotPoint, Arc<Picture>>>);
 
 impl Gallery {
     /// Starts the programs of one node.
@@ -308,9 +308,9 @@ async fn check_space(world: &mut World, faults: bool) -> Result<(), String> {
         }
     };
     fs.recall_shares().await.map_err(text)?;
-    let (used, ledger) = (used_blocks(world, &fs).await.map_err(text)?, fs.disk().snapshots().ledger);
+    let (used, quota_file) = (used_blocks(world, &fs).await.map_err(text)?, fs.disk().snapshots().quota_file);
     let mut sums = BTreeMap::<Who, (i64, i64)>::new();
-    for (block, _) in used.iter().filter(|(block, tag)| tag.kind == Kind::Inode && Some(block.pack()) != ledger) {
+    for (block, _) in used.iter().filter(|(block, tag)| tag.kind == Kind::Inode && Some(block.pack()) != quota_file) {
         let stored = fs.disk().stored(&[*block]).await.map_err(|e| text(e.into()))?;
         let found = Inode::decode(&stored[0].data, Ino(block.pack())).map_err(text)?;
         for who in [Who::Project(0), Who::User(found.uid), Who::Group(found.gid)] {
@@ -320,7 +320,7 @@ async fn check_space(world: &mut World, faults: bool) -> Result<(), String> {
     }
     let accounts = fs.accounts().await.map_err(text)?.into_iter().map(|(who, own)| (who, (own.used.blocks, own.used.files)));
     let accounts = BTreeMap::from_iter(accounts.filter(|(_, used)| *used != (0, 0)));
-    let held = used.iter().filter(|(_, tag)| tag.kind != Kind::Super && Some(tag.owner) != ledger).count() as i64;
+    let held = used.iter().filter(|(_, tag)| tag.kind != Kind::Super && Some(tag.owner) != quota_file).count() as i64;
     if accounts != sums || held != sums[&Who::Project(0)].0 {
         return Err(format!("{held} blocks are in use, the inodes have {sums:?}, and the accounts say {accounts:?}"));
     }

@@ -150,8 +150,9 @@ async fn write_around(world: &mut World, meanwhile: impl AsyncFnOnce(&mut World)
 #[test]
 fn a_cut_discards_early_data() {
     with_cluster(3, async |world| {
-        let cut = async |world: &mut World| drop(super::snapshots::take(world.node(1).expect("a node"), 1).await.expect("a cut"));
-        let (file, leaked) = write_around(world, cut).await?;
+        let snapshot_point =
+            async |world: &mut World| drop(super::snapshots::take(world.node(1).expect("a node"), 1).await.expect("a cut"));
+        let (file, leaked) = write_around(world, snapshot_point).await?;
         let fs = world.fs(1).expect("a node");
         assert_eq!(
             (leaked, places(&fs, file).await?.concat().len() * BLOCK_SIZE),

@@ -8,7 +8,7 @@
 use super::concurrent::{Programs, Shared, prepare};
 use super::world::World;
 use clap::ValueEnum;
-use cluster::testing::Gate;
+use cluster::testing::PowerSwitch;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,8 +43,8 @@ pub async fn run(world: &mut World, before: Before, after: Option<u64>, no_fsync
     prepare(world, &programs).await?;
     work(world, &mut programs).await?;
     let victim = world.rng.below(nodes as u64) as usize;
-    let gate = world.gate.clone();
-    let mut begun = gate.passed();
+    let power_switch = world.power_switch.clone();
+    let mut begun = power_switch.passed();
     match before {
         Before::Well => {
             begin(world, &mut programs, after);
@@ -55,16 +55,16 @@ pub async fn run(world: &mut World, before: Before, after: Option<u64>, no_fsync
             world.power_off(victim);
             world.settled().await?;
             if before == Before::Down {
-                begun = gate.passed();
+                begun = power_switch.passed();
                 begin(world, &mut programs, after);
             } else {
                 work(world, &mut programs).await?;
-                begun = gate.passed();
+                begun = power_switch.passed();
                 begin(world, &mut programs, after);
                 tokio::select! {
                     biased;
                     started = world.start(victim) => started?,
-                    () = closed(&gate) => {}
+                    () = closed(&power_switch) => {}
                 }
             }
         }
@@ -77,12 +77,12 @@ pub async fn run(world: &mut World, before: Before, after: Option<u64>, no_fsync
             programs.read_one(world, (victim + 1) % nodes, victim).await?;
             world.heal();
             world.until("the node is a member again", |w| w.config().is_some_and(|config| config.up().len() == nodes)).await?;
-            begun = gate.passed();
-            gate.close_after(after.unwrap_or(u64::MAX));
+            begun = power_switch.passed();
+            power_switch.close_after(after.unwrap_or(u64::MAX));
             let fs = world.fs(victim).ok_or("no file system")?;
             tokio::select! {
                 biased;
-                () = closed(&gate) => {}
+                () = closed(&power_switch) => {}
                 synced = tokio::time::timeout(LONGEST, fs.sync()) => drop(synced.map_err(|_| "the return does not end")?),
             }
         }
@@ -91,8 +91,8 @@ pub async fn run(world: &mut World, before: Before, after: Option<u64>, no_fsync
             begin(world, &mut programs, Some(first));
             ended(world, &programs).await;
             power_loss(world, &mut programs, &shared);
-            begun = gate.passed();
-            gate.close_after(after.unwrap_or(u64::MAX));
+            begun = power_switch.passed();
+            power_switch.close_after(after.unwrap_or(u64::MAX));
             // The power can fail again before the recovery ends. Otherwise the work continues.
             let recovery = async {
                 restart(world).await?;
@@ -104,7 +104,7 @@ pub async fn run(world: &mut World, before: Before, after: Option<u64>, no_fsync
                     settled?;
                     true
                 }
-                () = closed(&gate) => false,
+                () = closed(&power_switch) => false,
             };
             if recovered {
                 (0..nodes).for_each(|node| shared.trust(node));
@@ -113,7 +113,7 @@ pub async fn run(world: &mut World, before: Before, after: Option<u64>, no_fsync
         }
     }
     ended(world, &programs).await;
-    let events = gate.passed() - begun;
+    let events = power_switch.passed() - begun;
     power_loss(world, &mut programs, &shared);
     restart(world).await?;
     world.settled().await?;
@@ -130,7 +130,7 @@ pub async fn run(world: &mut World, before: Before, after: Option<u64>, no_fsync
 
 /// Starts the work. It ends after `after` events at the latest.
 fn begin(world: &mut World, programs: &mut Programs, after: Option<u64>) {
-    world.gate.close_after(after.unwrap_or(u64::MAX));
+    world.power_switch.close_after(after.unwrap_or(u64::MAX));
     for node in world.up() {
         programs.start_scripts(world, node);
     }
@@ -147,15 +147,15 @@ async fn work(world: &mut World, programs: &mut Programs) -> Result<(), String> 
 }
 
 /// Returns when the gate is closed.
-async fn closed(gate: &Gate) {
-    while !gate.is_closed() {
+async fn closed(power_switch: &PowerSwitch) {
+    while !power_switch.is_closed() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
 
 async fn ended(world: &World, programs: &Programs) {
     let end = async {
-        while !world.gate.is_closed() && !programs.have_ended() {
+        while !world.power_switch.is_closed() && !programs.have_ended() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
@@ -168,7 +168,7 @@ fn power_loss(world: &mut World, programs: &mut Programs, shared: &Shared) {
         shared.lose(node);
     }
     world.blackout();
-    world.gate.open();
+    world.power_switch.open();
 }
 
 async fn restart(world: &mut World) -> Result<(), String> {

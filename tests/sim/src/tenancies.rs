@@ -26,7 +26,7 @@ const PAUSE: Duration = Duration::from_millis(70);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
-    Cut,
+    SnapshotPoint,
     Crash,
     Restart,
     Reboot,
@@ -139,8 +139,8 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
     }
     for step in 0..steps {
         world.until("all copies are in sync", World::in_sync).await?;
-        let all = [Fault::Cut, Fault::Cut, Fault::Cut, Fault::Crash, Fault::Restart, Fault::Reboot];
-        let (fault, nodes) = (*world.rng.pick(&all).unwrap_or(&Fault::Cut), world.len());
+        let all = [Fault::SnapshotPoint, Fault::SnapshotPoint, Fault::SnapshotPoint, Fault::Crash, Fault::Restart, Fault::Reboot];
+        let (fault, nodes) = (*world.rng.pick(&all).unwrap_or(&Fault::SnapshotPoint), world.len());
         let tenant = world.rng.below(nodes as u64) as usize;
         let successor = (tenant + 1 + world.rng.below(nodes as u64 - 1) as usize) % nodes;
         let wanted = Volume::new(world, tenant, format!("wanted{step}")).await?;
@@ -190,12 +190,12 @@ impl Round<'_> {
             }
         });
         sleep(Duration::from_millis(self.world.rng.below(300))).await;
-        if self.fault != Fault::Cut {
+        if self.fault != Fault::SnapshotPoint {
             program.abort();
         }
         self.fail().await?;
         let seen = if self.fault != Fault::Restart && self.world.rng.percent(70) { Some(self.succeed().await?) } else { None };
-        if seen.is_some() && self.fault == Fault::Cut && self.world.rng.percent(50) {
+        if seen.is_some() && self.fault == Fault::SnapshotPoint && self.world.rng.percent(50) {
             holder.visit(self.world, successor).await?;
         }
         let stays = seen.is_some() && self.world.rng.percent(50);
@@ -204,19 +204,19 @@ impl Round<'_> {
         }
         sleep(Duration::from_millis(self.world.rng.below(3000))).await;
         self.world.heal();
-        if self.fault != Fault::Cut {
+        if self.fault != Fault::SnapshotPoint {
             self.world.start(tenant).await?;
         }
         self.world.returned().await?;
         sleep(3 * PAUSE).await;
         program.abort();
         self.judge(seen, stays).await?;
-        if self.fault == Fault::Cut { holder.judge(self.world, true).await } else { Ok(()) }
+        if self.fault == Fault::SnapshotPoint { holder.judge(self.world, true).await } else { Ok(()) }
     }
 
     async fn fail(&mut self) -> Result<(), String> {
         match self.fault {
-            Fault::Cut => self.world.isolate(self.tenant),
+            Fault::SnapshotPoint => self.world.isolate(self.tenant),
             Fault::Crash => self.world.kill(self.tenant),
             Fault::Reboot => self.world.power_off(self.tenant),
             Fault::Restart => return self.world.end_for_restart(self.tenant).await,
@@ -247,7 +247,7 @@ impl Round<'_> {
             require(written == seen.1, "a write has succeeded after another node had taken its volume")?;
             require(size == seen.0, "a file has changed after another node had taken its volume")?;
         }
-        if self.fault == Fault::Cut {
+        if self.fault == Fault::SnapshotPoint {
             require(is_told || size == 1 + written, "a write is lost, but fsync succeeds")?;
             let is_whole = within("an fsync", fs.fsync(self.spared.file, false)).await?.is_ok();
             let is_whole = is_whole && self.spared.size(world, successor).await? == 1 && (seen.is_some() || !is_told);

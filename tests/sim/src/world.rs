@@ -14,8 +14,8 @@ use super::stack::{Stack, StackOptions};
 use super::taps::Taps;
 use cluster::Timing;
 use cluster::config::{Applied, Command, Level, MemberState};
-use cluster::roll::Roll;
-use cluster::testing::{Gate, NetOptions, Rng, SimNet};
+use cluster::member_list::MemberList;
+use cluster::testing::{NetOptions, PowerSwitch, Rng, SimNet};
 use cluster::{Cluster, Config, DiskId, Epoch, FsId, Incarnation, Layer, NodeId, ProposeError};
 use consensus::membership::voters_of;
 use consensus::raft::lost::OnDisks;
@@ -66,14 +66,14 @@ impl WorldOptions {
     /// The usual cluster for a seed.
     #[must_use]
     pub fn new(seed: u64, nodes: usize) -> Self {
-        let gate = Gate::default();
+        let power_switch = PowerSwitch::default();
         WorldOptions {
             seed,
             nodes,
             copies: nodes.min(2) as u8,
             disk_blocks: 72 * 1024,
-            net: NetOptions { gate: gate.clone(), ..NetOptions::default() },
-            disk: DiskOptions { gate, ..DiskOptions::default() },
+            net: NetOptions { power_switch: power_switch.clone(), ..NetOptions::default() },
+            disk: DiskOptions { power_switch, ..DiskOptions::default() },
             planted: None,
             pooled: false,
             // This leaves room for the copies of a leaving node.
@@ -98,7 +98,7 @@ pub(super) struct Machine {
     /// The store as it was at the node's last start.
     backup: Saved,
     /// The members that the node knows without its store.
-    roll: Roll,
+    member_list: MemberList,
     pub(super) bay: Arc<Bay>,
     clock: LeaseClock,
     pub(super) host: Arc<SimHost>,
@@ -117,7 +117,7 @@ pub struct World {
     /// How many times each event happened.
     pub coverage: BTreeMap<&'static str, u64>,
     /// All messages, writes and flushes pass through this gate.
-    pub gate: Gate,
+    pub power_switch: PowerSwitch,
     pub(super) nodes: Vec<Machine>,
     pub(super) fs: FsId,
     pub(super) planted: Option<Planted>,
@@ -153,7 +153,7 @@ impl World {
             net,
             rng,
             coverage: BTreeMap::new(),
-            gate: options.net.gate.clone(),
+            power_switch: options.net.power_switch.clone(),
             nodes: Vec::new(),
             fs: FsId(1),
             planted: options.planted,
@@ -224,7 +224,7 @@ impl World {
         let cluster = driver::start(driver::Options {
             me: n.id,
             addr: None,
-            peers: n.roll.nodes.clone(),
+            peers: n.member_list.nodes.clone(),
             store: Arc::clone(&n.store) as Arc<dyn Store>,
             disks: OnDisks::default(),
             transport: super::planted::transport(self.planted, self.net.endpoint(n.id, Incarnation(n.lives))),
@@ -551,7 +551,7 @@ impl World {
         let empty = Saved { memory: n.lives as u32, incarnation: Incarnation(n.lives), ..Saved::default() };
         let keeps_backup = is_old && self.planted == Some(Planted::OldVotes);
         n.store = Arc::new(MemoryStore::with(if keeps_backup { n.backup.clone() } else { empty }));
-        n.roll = Roll::from(&*config);
+        n.member_list = MemberList::from(&*config);
         tracing::info!("fault: the store of n{} is {}", node + 1, if is_old { "set back" } else { "lost" });
         self.cover(if is_old { "store rolled back" } else { "store lost" });
     }
@@ -666,7 +666,7 @@ impl Machine {
             id,
             store: Arc::default(),
             backup: Saved::default(),
-            roll: Roll::default(),
+            member_list: MemberList::default(),
             bay,
             clock,
             host,

@@ -143,8 +143,8 @@ impl Source {
         }
         let mut repairable = self.repairable.lock();
         let found = best.iter().zip(damaged).zip(first.index..).filter(|((_, damaged), _)| *damaged > 0);
-        let room = REPAIRABLE_MAX - repairable.len();
-        repairable.extend(found.take(room).map(|((best, _), index)| (BlockNo::new(first.mirror, index), best.is_some())));
+        let free_space = REPAIRABLE_MAX - repairable.len();
+        repairable.extend(found.take(free_space).map(|((best, _), index)| (BlockNo::new(first.mirror, index), best.is_some())));
         let checked = best.into_iter().zip(first.index..).map(|(best, index)| {
             let block = BlockNo::new(first.mirror, index);
             best.ok_or(DiskError::Corrupt(block)).map(|(version, tag, data)| sld::BlockRead { data, tag, version })

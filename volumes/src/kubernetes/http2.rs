@@ -308,8 +308,8 @@ impl Connection {
         self.streams.retain(|id, Stream { phase, window }| {
             let Phase::Sending { rest } = phase else { return true };
             while !rest.is_empty() {
-                let Ok(room @ 1..) = usize::try_from(self.window.min(*window)) else { return true };
-                let piece = Vec::from_iter(rest.drain(..room.min(rest.len()).min(FRAME_BYTES_MAX)));
+                let Ok(free_space @ 1..) = usize::try_from(self.window.min(*window)) else { return true };
+                let piece = Vec::from_iter(rest.drain(..free_space.min(rest.len()).min(FRAME_BYTES_MAX)));
                 (self.window, *window) = (self.window - piece.len() as i64, *window - piece.len() as i64);
                 self.output.extend(frame(DATA, 0, *id, &piece));
             }

@@ -50,12 +50,12 @@ impl Queue {
     /// Starts the task that has waited longest.
     pub(super) fn start(&mut self, now: Duration) -> Option<Task> {
         let running = Vec::from_iter(self.0.iter().filter(|(_, entry)| entry.is_running).map(|(task, _)| task.is_copy()));
-        let has_room = |task: &Task| {
+        let has_space = |task: &Task| {
             running.len() < RUNNING_MAX && !(task.is_copy() && running.iter().filter(|is_copy| **is_copy).count() >= COPIES_MAX)
         };
         let is_ready = |entry: &Entry| !entry.is_running && entry.due.is_some_and(|due| due <= now);
         let (task, entry) =
-            self.0.iter_mut().filter(|(task, entry)| is_ready(entry) && has_room(task)).min_by_key(|(_, entry)| entry.due)?;
+            self.0.iter_mut().filter(|(task, entry)| is_ready(entry) && has_space(task)).min_by_key(|(_, entry)| entry.due)?;
         (entry.due, entry.is_running) = (None, true);
         Some(task.clone())
     }

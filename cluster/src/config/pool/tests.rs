@@ -95,7 +95,7 @@ fn file_systems_get_all_promised_space() {
     for (disks, regions) in cases {
         let mut config = pooled(disks, None);
         assert!(config.size_of(FS) < regions * REGION / 5);
-        assert_eq!(config.size_of(FS) + config.room_for(FS), regions * REGION);
+        assert_eq!(config.size_of(FS) + config.space_for(FS), regions * REGION);
         assert_eq!(fill(&mut config), regions);
         assert!(config.mirrors.len() < 25 * disks.len(), "{} mirrors on {disks:?}", config.mirrors.len());
     }
@@ -125,7 +125,7 @@ fn one_new_node_helps_a_full_cluster() {
     let mut config = pooled(&[1000; 3], None);
     fill(&mut config);
     join(&mut config, 1000);
-    assert_eq!(config.room_for(FS), 0);
+    assert_eq!(config.space_for(FS), 0);
     assert_eq!(fill(&mut crate::planner::balanced(&config)), 2000);
 }
 

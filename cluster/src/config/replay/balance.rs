@@ -40,24 +40,24 @@ impl Config {
         if let Some(mirror) = self.mirrors.keys().find(|mirror| self.has_surplus(**mirror)) {
             return Some(Step::Drop(*mirror));
         }
-        if pool.is_stopped || self.is_clearing() || self.lacking().next().is_some() {
+        if pool.is_stopped || self.is_zeroing() || self.lacking().next().is_some() {
             return None;
         }
-        let (room, gap) = (self.room_of_nodes(), self.average_disk().1 / GAP_PARTS);
-        let room_at = |disk| room.get(&self.node_of(disk)?).copied();
+        let (free_space, gap) = (self.space_of_nodes(), self.average_disk().1 / GAP_PARTS);
+        let space_at = |disk| free_space.get(&self.node_of(disk)?).copied();
         let mut moves = Vec::new();
         for (id, mirror) in self.mirrors.iter().filter(|(_, mirror)| pool.limits.contains_key(&mirror.fs)) {
-            let least = mirror.members.iter().filter_map(|copy| room_at(copy.disk)).min()?;
+            let least = mirror.members.iter().filter_map(|copy| space_at(copy.disk)).min()?;
             let needed = least + 2 * u64::from(mirror.blocks / REGION_BLOCKS) + gap;
             let has_copy = |node| mirror.members.iter().any(|copy| self.node_of(copy.disk) == Some(node));
-            if room.iter().any(|(node, room)| *room >= needed && !has_copy(*node)) {
+            if free_space.iter().any(|(node, free_space)| *free_space >= needed && !has_copy(*node)) {
                 moves.push((least, std::cmp::Reverse(needed), *id));
             }
         }
         moves.sort_unstable();
         moves
             .into_iter()
-            .find_map(|(_, needed, id)| self.place(id).filter(|to| room_at(to.disk) >= Some(needed.0)))
+            .find_map(|(_, needed, id)| self.place(id).filter(|to| space_at(to.disk) >= Some(needed.0)))
             .or_else(|| self.move_within_node())
             .map(Step::Add)
     }
@@ -80,13 +80,17 @@ impl Config {
 
     /// An incomplete copy, or else an unreachable one, or else the one on the fullest node.
     fn worst_copy(&self, id: MirrorId) -> Option<&Member> {
-        let mut room = self.room_of_nodes();
+        let mut free_space = self.space_of_nodes();
         for disk in self.disks.values() {
-            *room.entry(disk.node).or_default() +=
+            *free_space.entry(disk.node).or_default() +=
                 disk.waste.iter().map(|area| u64::from(area.blocks / REGION_BLOCKS)).sum::<u64>();
         }
         let worth = |copy: &&Member| {
-            (copy.state == MemberState::InSync, self.serves(copy.disk), self.node_of(copy.disk).and_then(|node| room.get(&node)))
+            (
+                copy.state == MemberState::InSync,
+                self.serves(copy.disk),
+                self.node_of(copy.disk).and_then(|node| free_space.get(&node)),
+            )
         };
         let copies = self.mirrors.get(&id).into_iter().flat_map(|mirror| &mirror.members);
         copies.filter(|copy| self.stays(copy.disk)).min_by_key(worth)

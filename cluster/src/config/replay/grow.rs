@@ -13,20 +13,20 @@ const PARTS_MIN: u64 = 16;
 
 impl Config {
     /// The free regions of each node that has disks.
-    pub(in crate::config) fn room_of_nodes(&self) -> VecMap<NodeId, u64> {
-        let mut room = VecMap::new();
+    pub(in crate::config) fn space_of_nodes(&self) -> VecMap<NodeId, u64> {
+        let mut free_space = VecMap::new();
         for free in layout::free_space_on(self, |disk| self.is_pooled(disk)) {
-            *room.entry(free.node).or_default() += free.regions;
+            *free_space.entry(free.node).or_default() += free.regions;
         }
-        room
+        free_space
     }
 
     /// The number of blocks that a file system can still take from the pool.
-    fn old_room_for(&self, fs: FsId) -> u64 {
+    fn old_space_for(&self, fs: FsId) -> u64 {
         let (Some(allowed), Some(info)) = (self.allowed_regions(fs), self.filesystems.get(&fs)) else { return 0 };
-        let room = self.room_of_nodes();
+        let free_space = self.space_of_nodes();
         // A cluster that has lost too many disks keeps working, with fewer copies.
-        allowed.min(capacity(&room, usize::from(info.copies).min(room.len()))) * REGION
+        allowed.min(capacity(&free_space, usize::from(info.copies).min(free_space.len()))) * REGION
     }
 
     /// The number of mirrors by which a file system of this many blocks grows, and the number of regions in each.
@@ -42,7 +42,7 @@ impl Config {
         self.heal_all(self.neediest_first());
         let copies = usize::from(self.filesystem(fs)?.copies);
         for left in (1..=disks).rev() {
-            let Some(planned) = self.plan_mirror(copies, regions.min((self.old_room_for(fs) / REGION).div_ceil(left))) else {
+            let Some(planned) = self.plan_mirror(copies, regions.min((self.old_space_for(fs) / REGION).div_ceil(left))) else {
                 break;
             };
             let added = self.add_mirrors(fs, vec![planned]);
@@ -52,19 +52,19 @@ impl Config {
         if self.size_of(fs) > before { Ok(()) } else { Err(refuse("the pool has no room for this file system")) }
     }
 
-    /// Places a mirror of up to `regions` on the nodes with the most room, running ones first.
+    /// Places a mirror of up to `regions` on the nodes with the most space, running ones first.
     pub(in crate::config) fn plan_mirror(&self, copies: usize, regions: u64) -> Option<Planned> {
-        let (room, mut nodes) = (self.room_of_nodes(), VecSet::new());
+        let (free_space, mut nodes) = (self.space_of_nodes(), VecSet::new());
         let mut free: Vec<Free> = layout::free_space_on(self, |disk| self.is_pooled(disk));
         let fills = self.fills();
         // A copy on the emptiest disk of its node does not have to move later.
         let emptiness = |piece: &Free| (self.can_shrink() && piece.regions >= regions).then(|| Reverse(fills.of(piece.disk)));
-        free.sort_by_key(|piece| Reverse((self.serves(piece.disk), room[&piece.node], emptiness(piece), piece.regions)));
+        free.sort_by_key(|piece| Reverse((self.serves(piece.disk), free_space[&piece.node], emptiness(piece), piece.regions)));
         free.retain(|piece| piece.regions > 0 && nodes.insert(piece.node));
-        let (chosen, others) = free.split_at_checked(copies.min(room.len()))?;
+        let (chosen, others) = free.split_at_checked(copies.min(free_space.len()))?;
         // A larger mirror would leave the next node with space that has no partner.
-        let next = others.iter().find(|piece| self.serves(piece.disk)).map_or(0, |piece| room[&piece.node]);
-        let most = capacity(&room, chosen.len()).saturating_sub(next).max(1);
+        let next = others.iter().find(|piece| self.serves(piece.disk)).map_or(0, |piece| free_space[&piece.node]);
+        let most = capacity(&free_space, chosen.len()).saturating_sub(next).max(1);
         let regions = chosen.iter().map(|piece| piece.regions).min()?.min(regions).min(most);
         let areas = chosen.iter().map(|piece| (piece.disk, piece.base)).collect();
         (regions > 0 && self.serves(chosen[0].disk)).then_some(Planned { blocks: regions as u32 * REGION_BLOCKS, areas })
@@ -87,8 +87,8 @@ impl Config {
         }
         self.heal_all(self.neediest_first());
         if copies > before && self.lacking().any(|mirror| self.mirrors[&mirror].fs == fs) {
-            let clearing = self.clearing_advice();
-            return Err(refuse(format!("{copies} copies need room on {copies} running nodes; add a node or disks{clearing}")));
+            let zeroing = self.zeroing_advice();
+            return Err(refuse(format!("{copies} copies need room on {copies} running nodes; add a node or disks{zeroing}")));
         }
         self.shed();
         self.epoch = next;

@@ -28,10 +28,10 @@ impl Config {
         let is_left = |disk| self.disks.get(&disk).is_some_and(|d| d.waste.iter().any(|area| area.mirror == id));
         let has_copy = |disk| mirror.members.iter().any(|m| m.disk == disk) || is_left(disk);
         let free = layout::free_space(self);
-        let room = |node: NodeId| free.iter().filter(|f| f.node == node).map(|f| f.regions).sum::<u64>();
+        let free_space = |node: NodeId| free.iter().filter(|f| f.node == node).map(|f| f.regions).sum::<u64>();
         let large = |f: &layout::Free| f.regions * u64::from(REGION_BLOCKS) >= u64::from(mirror.blocks);
         let fits = free.iter().filter(|f| large(f) && !taken.contains(&f.node) && !has_copy(f.disk));
-        let best = fits.max_by_key(|f| (room(f.node), f.regions, std::cmp::Reverse(f.disk)))?;
+        let best = fits.max_by_key(|f| (free_space(f.node), f.regions, std::cmp::Reverse(f.disk)))?;
         Some(Wanted { mirror: id, disk: best.disk, base: best.base })
     }
 
@@ -76,7 +76,7 @@ impl Config {
         all.filter(|(_, disk)| on(*disk)).collect()
     }
 
-    /// Creates copies elsewhere for all copies on leaving disks, or cancels that. Changes nothing if there is no room.
+    /// Creates copies elsewhere for all copies on leaving disks, or cancels that. Changes nothing if there is no space.
     pub(in crate::config) fn move_off(&mut self, on: &VecSet<DiskId>, leave: bool) -> Result<(), String> {
         let before = self.clone();
         let next = self.epoch.next();
@@ -99,7 +99,7 @@ impl Config {
                 return Err(format!(
                     "there is no room for {} MiB of its copies on nodes that do not have them already; add a node, or a disk to such a node, or run 'pulsar fs trim'{}",
                     blocks / 256,
-                    self.clearing_advice()
+                    self.zeroing_advice()
                 ));
             }
         } else {

@@ -67,7 +67,7 @@ pub(crate) fn plan(config: &Config, copies: u8, blocks: Option<u64>) -> Result<V
         return Err(format!(
             "too little free space: {copies} copies of at least {} MiB do not fit{}",
             mib(1),
-            config.clearing_advice()
+            config.zeroing_advice()
         ));
     };
     if let Some(wanted) = wanted
@@ -77,7 +77,7 @@ pub(crate) fn plan(config: &Config, copies: u8, blocks: Option<u64>) -> Result<V
             "too little free space: {} MiB requested, {} MiB available{}",
             mib(wanted),
             mib(regions),
-            config.clearing_advice()
+            config.zeroing_advice()
         ));
     }
     let slot_blocks = slot as u32 * REGION_BLOCKS;

@@ -129,7 +129,7 @@ fn node_moves_its_copies_before_it_leaves() {
 }
 
 #[test]
-fn move_without_room_is_refused() {
+fn move_without_space_is_refused() {
     let mut config = cluster(2, 8);
     create(&mut config, "fs", 2, None);
     let leave = |leave| Command::DiskLeave { disk: DiskId(2), leave };

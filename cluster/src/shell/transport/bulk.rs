@@ -1,8 +1,8 @@
 //! Bulk data over TCP with TLS, which takes far less processor time for each byte than QUIC.
 //!
-//! The mirror's messages and the calls to seats take this path. Their session still belongs to a QUIC connection to the same peer, and ends with it. So
-//! silence, a removal and a new incarnation of the peer are detected in one place. If no TCP connection can be made, or data on
-//! it does not arrive, the messages travel on the QUIC connection.
+//! The mirror's messages and the calls to resource groups take this path. Their session still belongs to a QUIC connection to the
+//! same peer, and ends with it. So silence, a removal and a new incarnation of the peer are detected in one place. If no TCP
+//! connection can be made, or data on it does not arrive, the messages travel on the QUIC connection.
 //!
 //! Invariants:
 //! - Both ends prove that they are the members that they claim to be.

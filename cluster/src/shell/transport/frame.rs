@@ -32,7 +32,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 pub(super) const VERSION: u16 = 3;
 const MAGIC: [u8; 4] = *b"PLSR";
 const HELLO_BYTES: usize = 28;
-/// The maximum number of parts of a message. The largest group has one part per block, and this leaves some room.
+/// The maximum number of parts of a message. The largest group has one part per block, and this leaves some space.
 const PARTS_MAX: usize = 4096;
 /// Parts of this many bytes get a buffer of their own, which the disks can write without a copy.
 const ALIGNED_BYTES_MIN: usize = 64 << 10;

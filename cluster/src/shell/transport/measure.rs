@@ -61,7 +61,7 @@ async fn send_batch(connection: &quinn::Connection, gap: Duration, shortest: Dur
         connection.send_datagram(Bytes::from_static(&DATAGRAM)).ok()?;
         let queue = now.rtt.saturating_sub(now.min_rtt.min(shortest));
         queues += queue;
-        // A slow link must keep its room for the messages.
+        // A slow link must keep its space for the messages.
         tokio::time::sleep(gap.max(queue * 2)).await;
         now = connection.stats().path;
     }

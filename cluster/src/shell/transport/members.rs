@@ -1,7 +1,7 @@
 //! Decides which nodes this node accepts: only members, each with the key that the configuration has for it.
 //!
-//! A node that was offline for a long time may have an old [`Roll`]. When an unknown node connects, it asks its known peers for
-//! their rolls. It sends its own number on a stream, and the peer returns the roll on the same stream.
+//! A node that was offline for a long time may have an old [`MemberList`]. When an unknown node connects, it asks its known peers
+//! for their member lists. It sends its own number on a stream, and the peer returns the member list on the same stream.
 //!
 //! Invariants:
 //! - Members that know of a node's removal refuse that node, and send it the reason.
@@ -11,16 +11,16 @@
 
 use super::{Line, Shared, probe, tls};
 use crate::ids::NodeId;
-use crate::roll::{Roll, Standing};
+use crate::member_list::{MemberList, Standing};
 use rustls_pki_types::CertificateDer;
 use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// The maximum size of a roll from a peer.
-pub(super) const ROLL_BYTES_MAX: usize = 1 << 20;
-/// How long a peer may take to send its roll.
+/// The maximum size of a member list from a peer.
+pub(super) const MEMBER_LIST_BYTES_MAX: usize = 1 << 20;
+/// How long a peer may take to send its member list.
 const ASK_MAX: Duration = Duration::from_secs(2);
 /// Closes the connection of a peer whose certificate does not belong to the node that it claims to be.
 pub(super) const NOT_THAT_NODE: u32 = 4;
@@ -30,22 +30,22 @@ const REMOVED: u32 = 7;
 const UNKNOWN: u32 = 8;
 
 impl Shared {
-    /// Merges newer information from a roll. Connects to new peers, and drops those that have left.
-    pub(super) fn learn(shared: &Arc<Shared>, news: &Roll) {
-        let roll = {
-            let mut roll = shared.roll.write();
-            roll.learn(news);
-            roll.clone()
+    /// Merges newer information from a member list. Connects to new peers, and drops those that have left.
+    pub(super) fn learn(shared: &Arc<Shared>, news: &MemberList) {
+        let member_list = {
+            let mut member_list = shared.member_list.write();
+            member_list.learn(news);
+            member_list.clone()
         };
-        for (node, peer) in roll.nodes.iter().filter(|(node, _)| **node != shared.me) {
+        for (node, peer) in member_list.nodes.iter().filter(|(node, _)| **node != shared.me) {
             Shared::set_peer(shared, *node, peer);
         }
         let left: Vec<NodeId> =
-            shared.peers.read().keys().copied().filter(|node| roll.standing(*node) == Standing::Left).collect();
+            shared.peers.read().keys().copied().filter(|node| member_list.standing(*node) == Standing::Left).collect();
         for node in left {
             shared.forget(node);
         }
-        if roll.standing(shared.me) == Standing::Left {
+        if member_list.standing(shared.me) == Standing::Left {
             shared.removed.send_replace(true);
         }
     }
@@ -67,7 +67,7 @@ impl Shared {
 
     /// Decides whether to accept a node that has the key in this certificate. The error says why not.
     pub(super) fn judge(&self, node: NodeId, certificate: &CertificateDer<'_>) -> Result<(), (u32, &'static str)> {
-        let standing = self.roll.read().standing(node);
+        let standing = self.member_list.read().standing(node);
         match standing {
             Standing::Member(Some(key)) if tls::key_of(certificate) == Some(key) => Ok(()),
             Standing::Member(Some(_)) => Err((NOT_THAT_NODE, "the node is known by another key")),
@@ -114,10 +114,10 @@ impl Shared {
         false
     }
 
-    /// Asks the peers for newer rolls until one of them contains this node.
+    /// Asks the peers for newer member lists until one of them contains this node.
     async fn ask_around(shared: &Arc<Shared>, about: NodeId) {
-        let _turn = shared.asking.lock().await;
-        let is_known = || shared.roll.read().standing(about) != Standing::Unknown;
+        let _exclusive = shared.asking.lock().await;
+        let is_known = || shared.member_list.read().standing(about) != Standing::Unknown;
         if is_known() {
             return;
         }
@@ -125,11 +125,11 @@ impl Shared {
         let mut asked = JoinSet::new();
         for peer in peers {
             let shared = Arc::clone(shared);
-            asked.spawn(async move { tokio::time::timeout(ASK_MAX, shared.roll_of(peer)).await });
+            asked.spawn(async move { tokio::time::timeout(ASK_MAX, shared.member_list_of(peer)).await });
         }
         while let Some(answer) = asked.join_next().await {
-            if let Ok(Ok(Ok(roll))) = answer {
-                Shared::learn(shared, &roll);
+            if let Ok(Ok(Ok(member_list))) = answer {
+                Shared::learn(shared, &member_list);
             }
             if is_known() {
                 return;
@@ -137,12 +137,12 @@ impl Shared {
         }
     }
 
-    async fn roll_of(&self, peer: NodeId) -> io::Result<Roll> {
+    async fn member_list_of(&self, peer: NodeId) -> io::Result<MemberList> {
         let connection = self.connect(peer, Line::Membership).await?;
         let (mut send, mut recv) = connection.open_bi().await?;
         send.write_all(&self.me.0.to_le_bytes()).await?;
         send.finish()?;
-        let bytes = recv.read_to_end(ROLL_BYTES_MAX).await.map_err(io::Error::other)?;
+        let bytes = recv.read_to_end(MEMBER_LIST_BYTES_MAX).await.map_err(io::Error::other)?;
         postcard::from_bytes(&bytes).map_err(io::Error::other)
     }
 
@@ -156,7 +156,7 @@ impl Shared {
     }
 }
 
-/// Sends the roll to a member that asks for it, or returns its probe.
+/// Sends the member list to a member that asks for it, or returns its probe.
 pub(super) async fn answer(
     shared: Weak<Shared>,
     connection: quinn::Connection,
@@ -173,7 +173,7 @@ pub(super) async fn answer(
         return;
     }
     let Ok(padding) = recv.read_to_end(probe::PADDING_BYTES).await else { return };
-    let bytes = if padding.is_empty() { postcard::to_allocvec(&*shared.roll.read()).unwrap_or_default() } else { padding };
+    let bytes = if padding.is_empty() { postcard::to_allocvec(&*shared.member_list.read()).unwrap_or_default() } else { padding };
     drop(shared);
     let _ = send.set_priority(probe::PRIORITY);
     if send.write_all(&bytes).await.is_ok() {

@@ -29,7 +29,7 @@ pub use tls::{ALPN_JOIN, ALPN_MEMBER, TlsIdentity, guest_config, is_certificate_
 
 use crate::gauge::Rates;
 use crate::ids::{Incarnation, NodeId};
-use crate::roll::{PeerAddr, Roll};
+use crate::member_list::{MemberList, PeerAddr};
 use crate::timing::Timing;
 use crate::transport::{Channel, Message, PathFault, Peer, PeerWatcher, Receipt, Receiver, Transport};
 use crate::{BoxFuture, VecMap, watch};
@@ -145,10 +145,10 @@ pub(crate) struct Shared {
     connector: Arc<rustls::ClientConfig>,
     peers: RwLock<VecMap<NodeId, PeerState>>,
     /// The members, as far as this node knows.
-    roll: RwLock<Roll>,
+    member_list: RwLock<MemberList>,
     /// Whether this node knows the members.
     is_configured: watch::Sender<bool>,
-    /// Held while this node asks its peers for a newer roll.
+    /// Held while this node asks its peers for a newer member list.
     asking: tokio::sync::Mutex<()>,
     /// Whether this node knows that the cluster has removed it.
     removed: watch::Sender<bool>,
@@ -210,7 +210,7 @@ impl QuicTransport {
                 gauge_client,
                 connector,
                 peers: RwLock::default(),
-                roll: RwLock::default(),
+                member_list: RwLock::default(),
                 is_configured: watch::Sender::new(false),
                 asking: tokio::sync::Mutex::default(),
                 removed: watch::Sender::new(false),
@@ -297,9 +297,9 @@ impl Transport for QuicTransport {
         self.shared.receivers.send_modify(|r| r[channel_index(channel)] = Some(receiver));
     }
 
-    fn configure(&self, incarnation: Incarnation, roll: &Roll) {
+    fn configure(&self, incarnation: Incarnation, member_list: &MemberList) {
         self.shared.incarnation.send_if_modified(|i| std::mem::replace(i, incarnation) != incarnation);
-        Shared::learn(&self.shared, roll);
+        Shared::learn(&self.shared, member_list);
         self.shared.is_configured.send_replace(true);
     }
 

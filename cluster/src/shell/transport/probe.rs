@@ -3,7 +3,8 @@
 //! Heartbeats go only to the leader, and are small. So each node also sends a probe to each peer, which returns it. A probe fills
 //! more than a packet, and travels on the connection that the layers use. It overtakes their data, so a full link does not delay it.
 //!
-//! A probe is a request for the roll (see `members`) with padding behind it. Earlier releases answer it with their roll.
+//! A probe is a request for the member list (see `members`) with padding behind it. Earlier releases answer it with their member
+//! list.
 //!
 //! Excludes: the loss of single packets (`measure`), and the reaction to a broken path (`consensus`).
 
@@ -86,6 +87,6 @@ async fn exchange(connection: &quinn::Connection, me: NodeId) -> io::Result<()> 
     // An earlier release stops reading after the number, so only the answer counts.
     let _ = send.write_all(&[&me.0.to_le_bytes()[..], &[0; PADDING_BYTES]].concat()).await;
     let _ = send.finish();
-    let answer = recv.read_to_end(super::members::ROLL_BYTES_MAX).await.map_err(io::Error::other)?;
+    let answer = recv.read_to_end(super::members::MEMBER_LIST_BYTES_MAX).await.map_err(io::Error::other)?;
     if answer.is_empty() { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
 }

@@ -35,7 +35,7 @@ const APPLICATION_DATA: u8 = 23;
 /// The message that announces the sender's next key, and asks for no answer.
 const KEY_UPDATE: [u8; 5] = [24, 0, 0, 1, 0];
 
-/// The reader's own buffer. A caller with more room than that gets the records into its own.
+/// The reader's own buffer. A caller with more space than that gets the records into its own.
 const SMALL_BYTES: usize = 48 << 10;
 /// The most bytes for one system call. They still fit into the processor's cache.
 const BATCH_BYTES: usize = 256 << 10;
@@ -244,9 +244,9 @@ impl Opener {
             if header[0] != APPLICATION_DATA || body_len(header) > BODY_MAX {
                 return Err(invalid("the header of a record is malformed"));
             }
-            let Some(room) = bytes.get_mut(data..end) else { break };
+            let Some(free_space) = bytes.get_mut(data..end) else { break };
             let nonce = key.next_nonce()?;
-            let opened = key.cipher.open_within(nonce, Aad::from(header), room, body - data..);
+            let opened = key.cipher.open_within(nonce, Aad::from(header), free_space, body - data..);
             let plain = opened.map_err(|_| invalid("a record is not authentic"))?;
             // Zeros may follow the kind.
             let len = plain.iter().rposition(|byte| *byte != 0).ok_or_else(|| invalid("a record has no kind"))?;
@@ -298,9 +298,9 @@ impl AsyncRead for Reader {
         while Range::is_empty(data) {
             buffer.copy_within(partial.clone(), 0);
             *partial = 0..partial.len();
-            let (kept, room) = (partial.end, out.remaining().min(BATCH_BYTES));
-            let is_direct = room > buffer.len();
-            let target = if is_direct { out.initialize_unfilled_to(room) } else { &mut buffer[..] };
+            let (kept, free_space) = (partial.end, out.remaining().min(BATCH_BYTES));
+            let is_direct = free_space > buffer.len();
+            let target = if is_direct { out.initialize_unfilled_to(free_space) } else { &mut buffer[..] };
             let mut fresh = ReadBuf::new(&mut target[kept..]);
             ready!(Pin::new(&mut *stream).poll_read(context, &mut fresh))?;
             let end = kept + fresh.filled().len();

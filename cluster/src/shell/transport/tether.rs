@@ -102,7 +102,7 @@ pub(super) async fn watch(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, i
                         () = heard => {}
                     }
                 }
-                // Reconnect at once, to learn whether the process has exited. But pause if the peer has no room for more tethers
+                // Reconnect at once, to learn whether the process has exited. But pause if the peer has no space for more tethers
                 // and closes each one immediately.
                 if since.elapsed() > RETRY {
                     continue;

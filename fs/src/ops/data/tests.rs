@@ -366,15 +366,15 @@ fn a_write_stores_what_fits() {
         assert!(end > MIB && end < 2 * MIB);
         assert_eq!(write(At::Offset(100), 2 * MIB).await, Ok((100, end - 100)));
         // If a part does not fit, the write must still use all free blocks.
-        for room in [1, 2, 3, 10, 100, 255] {
-            let size = end - room * BS;
+        for free_space in [1, 2, 3, 10, 100, 255] {
+            let size = end - free_space * BS;
             for at in [At::Offset(size - 50), At::End] {
                 f.fs.truncate(ino, size).await.unwrap();
                 let mut begin = if at == At::End { size } else { size - 50 };
                 if at == At::End {
                     // An append writes one piece. The rest is for the next write, wherever the file ends then.
-                    let first = 1 << room.ilog2();
-                    assert_eq!(write(at, MIB).await, Ok((begin, first * BS)), "{room}");
+                    let first = 1 << free_space.ilog2();
+                    assert_eq!(write(at, MIB).await, Ok((begin, first * BS)), "{free_space}");
                     begin += first * BS;
                     while let Ok((offset, count)) = write(at, MIB).await {
                         assert_eq!(offset, begin);
@@ -382,7 +382,7 @@ fn a_write_stores_what_fits() {
                     }
                     assert_eq!(begin, end);
                 } else {
-                    assert_eq!(write(at, MIB).await, Ok((begin, end - begin)), "{room} {at:?}");
+                    assert_eq!(write(at, MIB).await, Ok((begin, end - begin)), "{free_space} {at:?}");
                 }
                 assert_eq!(f.disk_free().await, 0);
             }

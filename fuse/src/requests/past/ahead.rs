@@ -4,7 +4,7 @@
 
 use super::site::{Site, node_in};
 use bytes::Bytes;
-use cluster::config::Cut;
+use cluster::config::SnapshotPoint;
 use fs::ops::Streams;
 use fs::{Ino, Result};
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ const PIECES_MAX: usize = 64;
 const KEPT: Duration = Duration::from_secs(2);
 
 /// A snapshot, a file in it, and the number of a piece.
-type Key = (Cut, Ino, u64);
+type Key = (SnapshotPoint, Ino, u64);
 
 struct Piece {
     data: Arc<OnceCell<Bytes>>,

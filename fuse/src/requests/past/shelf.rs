@@ -10,7 +10,7 @@ use super::Sink;
 use super::site::{Shown, node_in};
 use crate::kernel::cached::{Moment, ReplyKind};
 use bytes::Bytes;
-use cluster::config::{Cut, Snapshot};
+use cluster::config::{Snapshot, SnapshotPoint};
 use fs::ops::Detail;
 use fs::snapshot::DIRECTORY;
 use fs::{DirEntry, FileKind, FsError, Ino, Result};
@@ -55,7 +55,7 @@ impl Context {
         let all = self.fs.disk().snapshots();
         let taken = all.shown().next_back().map_or(0, |newest| newest.title.taken);
         let time = UNIX_EPOCH.checked_add(Duration::from_secs(taken)).unwrap_or(UNIX_EPOCH);
-        let nlink = 2 + all.shelved().count() as u32;
+        let nlink = 2 + all.with_slots().count() as u32;
         let blank = self.identity.unknown(Ino(SHELF.0), FileKind::Directory);
         let attributes = FileAttr { perm: 0o555, nlink, atime: time, mtime: time, ctime: time, ..blank };
         Shown { attributes, lifetime: BRIEF, generation: Generation(0) }
@@ -81,7 +81,7 @@ impl Context {
             disk.until_cut().await;
         }
         let all = disk.snapshots();
-        let snapshot = all.shelved().find(|snapshot| snapshot.title.name == name).ok_or(FsError::NotFound)?;
+        let snapshot = all.with_slots().find(|snapshot| snapshot.title.name == name).ok_or(FsError::NotFound)?;
         let is_deleted = || disk.snapshots().first_in(snapshot.number..=snapshot.number).is_none();
         self.show_root(snapshot).await.map_err(|error| if is_deleted() { FsError::NotFound } else { error })
     }
@@ -100,11 +100,13 @@ impl Context {
             next_cookie <= offset
                 || sink(&DirEntry { ino: root, name, generation: 0, kind, next_cookie, attributes: None }, shown)
         };
-        if !pass_on(".", 1, self.shelf()) || !pass_on("..", DOTS, self.stand_in(Cut(0), self.identity.shown(root), kind)) {
+        if !pass_on(".", 1, self.shelf())
+            || !pass_on("..", DOTS, self.stand_in(SnapshotPoint(0), self.identity.shown(root), kind))
+        {
             return;
         }
         let cookie = |snapshot: &Snapshot| DOTS + u64::from(snapshot.number.0);
-        for snapshot in Vec::from_iter(all.shelved().filter(|snapshot| cookie(snapshot) > offset)) {
+        for snapshot in Vec::from_iter(all.with_slots().filter(|snapshot| cookie(snapshot) > offset)) {
             let found = if detail == Detail::Names { None } else { self.show_root(snapshot).await.ok() };
             let shown = found.unwrap_or_else(|| self.stand_in(snapshot.number, node_in(snapshot.slot, root), kind));
             if !pass_on(&snapshot.title.name, cookie(snapshot), shown) {

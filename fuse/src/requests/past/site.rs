@@ -8,7 +8,7 @@
 use super::super::context::Context;
 use super::super::translate::errno;
 use crate::kernel::cached::{Answer, Moment};
-use cluster::config::{Cut, Snapshot, Snapshots};
+use cluster::config::{Snapshot, SnapshotPoint, Snapshots};
 use fs::{Attributes, FileKind, FileSystem, FsError, Ino, Result};
 use fuser::{Errno, FileAttr, FileHandle, FileType, Generation, INodeNo};
 use nix::libc::{S_ISGID, S_ISUID, S_IXGRP};
@@ -33,7 +33,7 @@ fn split(node: INodeNo) -> (u8, Ino) {
 #[derive(Clone)]
 pub(super) struct Site {
     pub(super) view: Arc<FileSystem>,
-    pub(super) number: Cut,
+    pub(super) number: SnapshotPoint,
     pub(super) slot: u8,
     pub(super) ino: Ino,
 }
@@ -68,11 +68,12 @@ impl Context {
     }
 
     fn snapshot_of<'a>(&self, all: &'a Snapshots, node: INodeNo, handle: Option<FileHandle>) -> Option<&'a Snapshot> {
-        let known = || handle.map(|handle| handle.0).or_else(|| self.cache.generation(node.0)).map(|number| Cut(number as u32));
+        let known =
+            || handle.map(|handle| handle.0).or_else(|| self.cache.generation(node.0)).map(|number| SnapshotPoint(number as u32));
         match self.pinned.or_else(known) {
             Some(number) => all.first_in(number..=number),
             // The number comes from a file handle. The kernel compares the generations itself.
-            None => all.shelved().find(|snapshot| snapshot.slot == split(node).0),
+            None => all.with_slots().find(|snapshot| snapshot.slot == split(node).0),
         }
     }
 
@@ -122,7 +123,7 @@ impl Context {
     }
 
     /// Only the number and the type of a listed inode. The kernel asks for the rest before it uses the inode.
-    pub(super) fn stand_in(&self, snapshot: Cut, number: INodeNo, kind: FileKind) -> Shown {
+    pub(super) fn stand_in(&self, snapshot: SnapshotPoint, number: INodeNo, kind: FileKind) -> Shown {
         let attributes = FileAttr { ino: number, ..self.identity.unknown(self.fs.root(), kind) };
         Shown { attributes, lifetime: Duration::ZERO, generation: Generation(snapshot.0.into()) }
     }

@@ -101,10 +101,10 @@ impl Record {
         mark.last = Loss { files: Vec::new(), ..loss.clone() };
         self.own.push_back(Entry { loss: loss.clone(), is_named: loss.files.is_empty() });
         self.own.drain(..self.own.len().saturating_sub(LOSSES_MAX));
-        let mut room = FILES_MAX;
+        let mut free_space = FILES_MAX;
         for Entry { loss, .. } in self.own.iter_mut().rev() {
-            loss.files.truncate(room);
-            room -= loss.files.len();
+            loss.files.truncate(free_space);
+            free_space -= loss.files.len();
         }
         Some(loss)
     }

@@ -222,8 +222,8 @@ impl Restore<'_> {
     /// Takes a part of a file, if the file needs it.
     pub(super) fn fill(&self, name: &Vec<u8>, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let Some(entry) = self.missing.get(name).filter(|entry| entry.kind == Kind::File) else { return Ok(()) };
-        let (room, _user) = (usize::try_from(entry.stamp.1.saturating_sub(offset)).unwrap_or(usize::MAX), self.dir.act());
-        let written = self.open(name).and_then(|file| file.write_all_at(&bytes[..bytes.len().min(room)], offset));
+        let (free_space, _user) = (usize::try_from(entry.stamp.1.saturating_sub(offset)).unwrap_or(usize::MAX), self.dir.act());
+        let written = self.open(name).and_then(|file| file.write_all_at(&bytes[..bytes.len().min(free_space)], offset));
         written.map_err(self.dir.cannot("write a copy of", name))
     }
 

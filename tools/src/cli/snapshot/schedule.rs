@@ -5,7 +5,7 @@
 use super::super::{Place, leave, time_of_day};
 use super::{carry_out, list};
 use clap::Args;
-use cluster::config::{Cut, Schedule, TimeOfDay};
+use cluster::config::{Schedule, SnapshotPoint, TimeOfDay};
 use cluster::shell::clock::unix_seconds;
 use node::Periods;
 use node::failure::{Outcome, bail};
@@ -77,7 +77,7 @@ fn present(list: &SnapshotList) -> Option<Periods> {
 
 /// The names of the snapshots that a change would delete. Running work only delays that.
 fn doomed<'a>(list: &'a SnapshotList, new: &Periods, now: u64) -> Vec<&'a str> {
-    let own = || (0..).map(Cut).zip(&list.snapshots).filter(|(_, snapshot)| snapshot.is_scheduled);
+    let own = || (0..).map(SnapshotPoint).zip(&list.snapshots).filter(|(_, snapshot)| snapshot.is_scheduled);
     let cost = new.cost(present(list).as_ref(), &Vec::from_iter(own().map(|(number, own)| (number, own.taken))), now);
     own().filter(|(number, own)| cost.contains(number) && own.holds.is_empty()).map(|(_, own)| own.name.as_str()).collect()
 }

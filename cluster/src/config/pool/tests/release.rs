@@ -22,18 +22,18 @@ fn released_space_serves_other_file_systems() {
     let blocks = config.blocks_in(&mirrors);
     assert!(release(&mut config, mirrors.clone()));
     assert!(mirrors.iter().all(|mirror| config.is_released(*mirror)) && !config.is_released(MirrorId(config.next.mirror)));
-    assert_eq!((config.size_of(FS), config.room_for(OTHER), config.room_soon_for(OTHER)), (size - blocks, 0, blocks));
+    assert_eq!((config.size_of(FS), config.space_for(OTHER), config.space_soon_for(OTHER)), (size - blocks, 0, blocks));
     clear_waste(&mut config);
-    assert_eq!(config.room_for(OTHER), blocks);
+    assert_eq!(config.space_for(OTHER), blocks);
 }
 
 #[test]
-fn slow_clearing_costs_no_space() {
+fn slow_zeroing_costs_no_space() {
     let mut config = shrinkable(&[100; 3]);
     let (all, mirrors) = (fill(&mut config), config.releasable(FS));
     release(&mut config, mirrors);
     config.disks.values_mut().for_each(|disk| _ = disk.waste.remove(0));
-    assert!(config.room_for(FS) > 0 && config.is_early_to_extend(FS));
+    assert!(config.space_for(FS) > 0 && config.is_early_to_extend(FS));
     config.disks.values_mut().take(2).for_each(|disk| disk.waste.clear());
     while !config.is_early_to_extend(FS) {
         assert!(extend(&mut config));

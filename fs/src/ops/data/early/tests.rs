@@ -110,7 +110,7 @@ async fn early_writes_match_a_vector() {
                     fs.allocate(ino, Allocate::Punch, at, len / 4, true).await.unwrap();
                     pair.bytes[at.min(size) as usize..(at + len / 4).min(size) as usize].fill(0);
                 }
-                3 if seed > 0 => drop(pair.scene.cut().await),
+                3 if seed > 0 => drop(pair.scene.take_snapshot().await),
                 _ => early += u32::from(pair.write(step % 2, at, &some_bytes(&mut random, len)).await),
             }
             assert!(contents(&fs, ino).await == pair.bytes, "seed {seed}, step {step}");
@@ -167,7 +167,7 @@ async fn data_before_a_cut_is_written_again() {
     let mut pair = Pair::new(BLOCKS).await;
     pair.write(0, 0, &large(1)).await;
     let disk = pair.scene.fs.memory();
-    pair.write_around(&large(2), async { _ = disk.cut(Title::default()) }).await.unwrap();
+    pair.write_around(&large(2), async { _ = disk.take_snapshot(Title::default()) }).await.unwrap();
     pair.check(&large(2)).await;
     let blocks = pair.scene.blocks_of(pair.ino, Kind::Data);
     assert!(disk.with_timeline(|timeline| blocks.iter().all(|block| timeline.counters.get(block) == Some(&2))));
@@ -219,7 +219,7 @@ async fn filling_a_reservation_needs_no_space() {
         pair.scene.fs.allocate(pair.ino, Allocate::Reserve, 0, 8 * EARLY_MIN, false).await.unwrap();
         pair.write(0, 0, &large(1)).await;
         if has_snapshot {
-            pair.scene.cut().await;
+            pair.scene.take_snapshot().await;
         }
         let (before, mut early) = (pair.scene.used().await, 0);
         for n in 1..8 {

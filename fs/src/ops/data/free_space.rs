@@ -29,6 +29,6 @@ impl FileSystem {
             Ok(()) | Err(DiskError::Lost) => {}
             Err(error) => return Err(error.into()),
         }
-        Ok(self.disk().has_room(wanted).await?)
+        Ok(self.disk().has_space(wanted).await?)
     }
 }

@@ -1,7 +1,7 @@
 //! Moves copies away, so that a copy without a place gets one.
 //!
 //! The pool can have free space only on nodes that have a copy already, or only in gaps that are too small. The planner then empties
-//! a *window* on a suitable disk. After the moves and the clearing, an ordinary heal finds it.
+//! a *window* on a suitable disk. After the moves and the zeroing, an ordinary heal finds it.
 //!
 //! Invariant: a round begins only after the last one has ended, and each round lets a mirror heal. So the rounds end.
 
@@ -28,13 +28,13 @@ struct Window {
 }
 
 impl Draft {
-    pub(super) fn make_room(&mut self, homeless: &[(MirrorId, Vec<DiskId>)]) {
+    pub(super) fn make_space(&mut self, homeless: &[(MirrorId, Vec<DiskId>)]) {
         let config = &self.config;
         let is_moving =
             config.placement.moves.iter().any(|(id, going)| {
                 config.serves(going.to) && config.mirrors[id].members.len() > config.wanted(&config.mirrors[id])
             });
-        if homeless.is_empty() || is_moving || config.is_clearing() {
+        if homeless.is_empty() || is_moving || config.is_zeroing() {
             return;
         }
         let (mut areas, mut hopeless, mut emptied) = (self.areas(), VecSet::new(), 0);
@@ -68,12 +68,12 @@ impl Draft {
     /// The windows that would give a mirror a place, the cheapest first.
     fn windows(&self, id: MirrorId, kept: &[DiskId], areas: &VecMap<DiskId, Vec<Area>>) -> Vec<Window> {
         let (size, nodes, mut windows) = (regions_of(&self.config.mirrors[&id]), self.nodes_of(kept), Vec::new());
-        for (disk, shelf) in
-            self.space.0.iter().filter(|(disk, shelf)| !nodes.contains(&shelf.node) && self.config.can_take(**disk, id))
+        for (disk, pool_disk) in
+            self.space.0.iter().filter(|(disk, pool_disk)| !nodes.contains(&pool_disk.node) && self.config.can_take(**disk, id))
         {
             let Some(areas) = areas.get(disk) else { continue };
             let starts: VecSet<u64> = areas.iter().flat_map(|(area, _)| [area.start, area.end]).chain([0]).collect();
-            for regions in starts.into_iter().map(|start| start..start + size).filter(|regions| regions.end <= shelf.size) {
+            for regions in starts.into_iter().map(|start| start..start + size).filter(|regions| regions.end <= pool_disk.size) {
                 let inside = || areas.iter().filter(|(area, _)| area.start < regions.end && regions.start < area.end);
                 let cost = inside().map(|(area, _)| area.end - area.start).sum();
                 if let Some(mirrors) = inside().map(|(_, mirror)| *mirror).collect() {

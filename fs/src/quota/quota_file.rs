@@ -10,7 +10,7 @@ use crate::store::inode::{FileKind, Ino, Inode, LEDGER, Parent};
 use crate::store::transaction::Duty;
 use crate::upkeep::check::damage;
 use crate::upkeep::repair::IsWhole;
-use cluster::config::{Cut, Life};
+use cluster::config::{Life, SnapshotPoint};
 use cluster::{BoxFuture, Incarnation, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -55,7 +55,7 @@ pub struct Account {
     /// How much each node may add to that.
     pub(super) shares: Vec<(Life, Amount)>,
     /// The part of the use that has changed after the cut of a count.
-    pub(super) recent: (Cut, Amount),
+    pub(super) recent: (SnapshotPoint, Amount),
     /// The directory, if the account is that of a project below the root.
     pub project: Option<Project>,
 }
@@ -75,9 +75,9 @@ impl FileSystem {
             let mut work = self.begin_for(Duty::Bare, &mut Locks::new([])).await?;
             let ino = Ino(work.tx.alloc(Some(self.root().block()), 1).await?.start.pack());
             let _adopted = self.disk().adopt(ino.object());
-            let mut ledger = Ledger { work, inode: self.empty_ledger(ino), life: self.disk().life() };
-            ledger.call_for_count().await?;
-            ledger.save().await.map(|()| ino)
+            let mut quota_file = Ledger { work, inode: self.empty_ledger(ino), life: self.disk().life() };
+            quota_file.call_for_count().await?;
+            quota_file.save().await.map(|()| ino)
         })
     }
 
@@ -110,8 +110,8 @@ impl FileSystem {
         }
     }
 
-    pub(super) async fn flush_ledger(&self, ledger: Ino, life: Life) -> Result<()> {
-        self.disk().flush_quietly(&[FlushTarget::Object(ledger.object())]).await?;
+    pub(super) async fn flush_ledger(&self, quota_file: Ino, life: Life) -> Result<()> {
+        self.disk().flush_quietly(&[FlushTarget::Object(quota_file.object())]).await?;
         // A loss of expendable blocks causes no error.
         if self.disk().life() == life { Ok(()) } else { Err(DiskError::Lost.into()) }
     }
@@ -119,7 +119,7 @@ impl FileSystem {
 
 impl<'a> Ledger<'a> {
     pub(super) async fn open(fs: &'a FileSystem, mode: Mode) -> Result<Self> {
-        let ino = Ino(fs.disk().snapshots().ledger.ok_or(FsError::Invalid("the file system has no quotas"))?);
+        let ino = Ino(fs.disk().snapshots().quota_file.ok_or(FsError::Invalid("the file system has no quotas"))?);
         let mut locks = Locks::new([(ino.object(), mode)]);
         let mut work = if mode == Mode::Shared { fs.begin_read(&mut locks).await? } else { fs.begin(&mut locks).await? };
         work.tx.set_duty(Duty::Bare);
