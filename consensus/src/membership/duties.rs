@@ -82,8 +82,8 @@ pub fn voters_of(config: &Config, nodes: usize) -> usize {
     let Some(key) = config.voters_spread() else { return voters_among(nodes) };
     let mut sizes = VecMap::<NodeId, usize>::new();
     config.nodes.keys().filter_map(|node| config.domain_by(key, *node)).for_each(|domain| *sizes.entry(domain).or_default() += 1);
-    let seats: usize = sizes.values().map(|size| 2.min(*size)).sum();
-    if sizes.len() >= 3 && seats < 5 { voters_among(nodes).min(3) } else { voters_among(nodes) }
+    let voter_count: usize = sizes.values().map(|size| 2.min(*size)).sum();
+    if sizes.len() >= 3 && voter_count < 5 { voters_among(nodes).min(3) } else { voters_among(nodes) }
 }
 
 /// Returns the next changes to the set of voters. An intermediate set can be unsuitable, so Raft's voters change only when no
@@ -97,22 +97,23 @@ pub(crate) fn voters_wanted(config: &Config, leader: NodeId) -> Vec<Command> {
     let voters = staying().filter(|(_, n)| n.voter).count();
     let domain = |id: &NodeId| config.voters_spread().map_or(Some(*id), |key| config.domain_by(key, *id));
     let wanted = voters_of(config, up.max(voters));
-    let mut seats = VecMap::<Option<NodeId>, usize>::new();
-    staying().filter(|(_, n)| n.voter).for_each(|(id, _)| *seats.entry(domain(id)).or_default() += 1);
+    let mut voter_count = VecMap::<Option<NodeId>, usize>::new();
+    staying().filter(|(_, n)| n.voter).for_each(|(id, _)| *voter_count.entry(domain(id)).or_default() += 1);
     let mut spare: Vec<NodeId> = staying().filter(|(_, n)| n.up && !n.voter).map(|(id, _)| *id).collect();
-    let mut add_one = |seats: &mut VecMap<Option<NodeId>, usize>| {
-        let at = (0..spare.len()).min_by_key(|at| (domain(&spare[*at]).is_none(), seats.get(&domain(&spare[*at])).copied()))?;
-        *seats.entry(domain(&spare[at])).or_default() += 1;
+    let mut add_one = |voter_count: &mut VecMap<Option<NodeId>, usize>| {
+        let at =
+            (0..spare.len()).min_by_key(|at| (domain(&spare[*at]).is_none(), voter_count.get(&domain(&spare[*at])).copied()))?;
+        *voter_count.entry(domain(&spare[at])).or_default() += 1;
         Some(spare.remove(at))
     };
     if voters < wanted {
         // Add all missing voters or none: two voters are worse than one.
-        let new: Option<Vec<NodeId>> = (voters..wanted).map(|_| add_one(&mut seats)).collect();
+        let new: Option<Vec<NodeId>> = (voters..wanted).map(|_| add_one(&mut voter_count)).collect();
         return new.into_iter().flatten().map(|node| Command::SetVoter { node, voter: true }).collect();
     }
     // One domain has the majority. Another one gets a voter, and the next round removes the surplus.
-    if voters == wanted && seats.values().any(|count| *count > 1.max(wanted / 2)) {
-        let mut after = seats.clone();
+    if voters == wanted && voter_count.values().any(|count| *count > 1.max(wanted / 2)) {
+        let mut after = voter_count.clone();
         if let Some(node) = add_one(&mut after).filter(|node| domain(node).is_some() && after[&domain(node)] <= wanted / 2) {
             return vec![Command::SetVoter { node, voter: true }];
         }
@@ -125,8 +126,8 @@ pub(crate) fn voters_wanted(config: &Config, leader: NodeId) -> Vec<Command> {
     // that is down first, then one of the largest domain, and the leader last.
     let (mut remaining, mut surplus): (Vec<(&NodeId, &NodeInfo)>, _) = (staying().filter(|(_, n)| n.voter).collect(), Vec::new());
     while remaining.len() > wanted {
-        remaining.sort_by_key(|(id, n)| (n.up, Reverse(seats[&domain(id)]), **id == leader, Reverse(**id)));
-        seats.entry(domain(remaining[0].0)).and_modify(|count| *count -= 1);
+        remaining.sort_by_key(|(id, n)| (n.up, Reverse(voter_count[&domain(id)]), **id == leader, Reverse(**id)));
+        voter_count.entry(domain(remaining[0].0)).and_modify(|count| *count -= 1);
         surplus.push(remaining.remove(0));
     }
     let leaving = config.nodes.iter().filter(|(id, node)| node.voter && leaves(id, node));

@@ -1,10 +1,10 @@
 //! The leader's answer to a partial network. All members must reach each other, so one node of each broken pair must leave.
 //!
-//! The leader *bars* such a node: it grants it no more leases, and declares it dead when the last one has expired. If the path
+//! The leader *bans* such a node: it grants it no more leases, and declares it dead when the last one has expired. If the path
 //! heals before that, the node stays. If the leader itself should leave, it first hands the leadership to a node that stays.
 //!
 //! Invariants:
-//! - A barred node gets no lease from this leader.
+//! - A banned node gets no lease from this leader.
 //! - A node that this leader has excluded returns only when all members reach it. Its own probes may not show the fault.
 //! - A pair counts only while both nodes show signs of life. The rules for silent nodes deal with all others.
 //! - A new leader hands over only if it has no copies and its heir has some, and an attempt has a time limit. So some leader
@@ -34,10 +34,10 @@ pub(super) type Pairs = VecSet<(NodeId, NodeId)>;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Exclusion {
     /// The nodes that must leave, and since when they have got no lease.
-    pub(super) barred: VecMap<NodeId, Instant>,
+    pub(super) banned: VecMap<NodeId, Instant>,
     /// The nodes that the next leader will reach. This one must not declare them dead for their silence.
     pub(super) spared: Nodes,
-    /// The nodes that this leader has barred and that have not returned.
+    /// The nodes that this leader has banned and that have not returned.
     pub(super) excluded: Nodes,
     /// The nodes that some member does not reach at the moment.
     unreached: Nodes,
@@ -99,7 +99,7 @@ pub(super) struct Price {
     with_mounts: usize,
     with_services: usize,
     is_leader_out: bool,
-    /// Nodes that are not barred yet. A change of mind costs time.
+    /// Nodes that are not banned yet. A change of mind costs time.
     fresh: usize,
     /// Current copies that would go stale.
     copies: usize,
@@ -150,13 +150,13 @@ impl Membership {
                 out.push(Output::HandOver(heir));
             }
         }
-        for node in leaving.iter().filter(|node| !old.barred.contains_key(node)) {
+        for node in leaving.iter().filter(|node| !old.banned.contains_key(node)) {
             let partners = partners(&(&survey.broken | &survey.weak()), *node);
             tracing::warn!("the paths between {node} and {partners:?} are broken or lossy: {node} gets no more leases");
         }
-        new.barred = leaving.into_iter().map(|node| (node, old.barred.get(&node).copied().unwrap_or(now))).collect();
+        new.banned = leaving.into_iter().map(|node| (node, old.banned.get(&node).copied().unwrap_or(now))).collect();
         let is_out = |node: &&NodeId| lead.declaring.contains_key(node) || self.config.nodes.get(node).is_some_and(|n| !n.up);
-        new.excluded = lead.exclusion.excluded.iter().filter(is_out).chain(new.barred.keys()).copied().collect();
+        new.excluded = lead.exclusion.excluded.iter().filter(is_out).chain(new.banned.keys()).copied().collect();
         new.unreached = survey.unreached;
         self.paths.on_told(now, lossy::worst(&survey.lossy));
         if let Some(lead) = &mut self.lead {
@@ -223,7 +223,7 @@ impl Membership {
             with_mounts: members(&|node| self.has_role(node, Role::Mounts)),
             with_services: members(&|node| self.has_role(node, Role::Services)),
             is_leader_out: nodes.contains(&self.me),
-            fresh: nodes.iter().filter(|node| !old.barred.contains_key(node)).count(),
+            fresh: nodes.iter().filter(|node| !old.banned.contains_key(node)).count(),
             copies: count(&|of| of.intersection(nodes).any(|node| self.has_recovered(*node))),
             nodes: Reverse(nodes.clone()),
         }

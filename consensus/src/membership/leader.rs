@@ -37,7 +37,7 @@ impl Membership {
         }
         self.count_quorum(now);
         let Some(lead) = &self.lead else { return };
-        let leaves = lead.declaring.contains_key(&from) || lead.exclusion.barred.contains_key(&from);
+        let leaves = lead.declaring.contains_key(&from) || lead.exclusion.banned.contains_key(&from);
         let may = alive && self.raft.ready && !leaves && !self.gone.contains_key(&from);
         let lease = match lead.quorum {
             // The lease counts from `sent`, which is earlier than now. So it ends at most `lease` after `quorum`.
@@ -171,7 +171,7 @@ impl Membership {
         };
         let is_excluded = |id: &NodeId| {
             let base = lead.peers.get(id).map_or(lead.since, |p| p.up_since.max(lead.since));
-            lead.exclusion.barred.get(id).is_some_and(|since| now.since(base.max(*since)) >= timing.surely_expired())
+            lead.exclusion.banned.get(id).is_some_and(|since| now.since(base.max(*since)) >= timing.surely_expired())
         };
         let too_long = |id: &NodeId, incarnation: Incarnation| {
             let (silent, limit) = silence(id, incarnation);
@@ -202,7 +202,7 @@ impl Membership {
             .map(|(id, n)| (*id, n.incarnation))
             .collect();
         for (id, incarnation) in nodes.iter().filter(|(id, _)| !lead.declaring.contains_key(id)) {
-            let why = match (is_gone(id, *incarnation), lead.exclusion.barred.contains_key(id)) {
+            let why = match (is_gone(id, *incarnation), lead.exclusion.banned.contains_key(id)) {
                 (true, _) => "its process is gone",
                 (_, true) => "its paths are broken or lossy",
                 _ => "it is silent",

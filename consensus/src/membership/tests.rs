@@ -469,12 +469,12 @@ fn no_rack_has_most_voters() {
         elect(&mut config);
         run(&mut config, Command::Pool(PoolCommand::SetSpread(FsId(1), Some("rack".into()))));
         elect(&mut config);
-        let seats: Vec<char> =
+        let voter_count: Vec<char> =
             layout.chars().zip(config.nodes.values()).filter(|(_, node)| node.voter).map(|(rack, _)| rack).collect();
-        assert_eq!(seats.len(), voters, "{layout}");
+        assert_eq!(voter_count.len(), voters, "{layout}");
         assert!(
-            seats.iter().all(|rack| seats.iter().filter(|other| *other == rack).count() <= voters / 2),
-            "{layout}: {seats:?}"
+            voter_count.iter().all(|rack| voter_count.iter().filter(|other| *other == rack).count() <= voters / 2),
+            "{layout}: {voter_count:?}"
         );
     }
 }

@@ -21,7 +21,7 @@ const EPOCHS: u64 = 1 << 14;
 /// More nodes, disks, mirrors or file systems than the lost majority can have added.
 const NUMBERS: u32 = 100;
 /// More snapshots of one file system than the lost majority can have taken.
-const CUTS: u32 = 1 << 20;
+const SNAPSHOT_POINTS: u32 = 1 << 20;
 
 /// The newest configuration in a node's log, whether or not it was committed.
 pub fn newest(saved: &Saved) -> Result<Config, RaftError> {
@@ -52,8 +52,8 @@ fn skip_numbers(config: &mut Config) {
     // A later snapshot with the number of a lost one would show the blocks that the disks have kept for that one.
     for fs in config.filesystems.keys().filter(|_| config.level >= Level::SNAPSHOTS) {
         let snapshots = config.snapshots.entry(*fs).or_default();
-        snapshots.made.0 = snapshots.made.0.saturating_add(CUTS);
-        snapshots.revision += u64::from(CUTS);
+        snapshots.made.0 = snapshots.made.0.saturating_add(SNAPSHOT_POINTS);
+        snapshots.revision += u64::from(SNAPSHOT_POINTS);
     }
 }
 
@@ -129,6 +129,6 @@ mod tests {
         let config = Config { level: Level::CALLS, ..test_config(3, 2, 1 << 14) };
         let batch = refound(&with_config(&Saved::default(), config).unwrap(), NodeId(1)).unwrap();
         let config = decode_machine(&batch.snapshot.unwrap().machine).unwrap().config;
-        assert_eq!(config.snapshots_of(cluster::FsId(1)).made.0, CUTS);
+        assert_eq!(config.snapshots_of(cluster::FsId(1)).made.0, SNAPSHOT_POINTS);
     }
 }

@@ -24,7 +24,7 @@ pub struct Running {
     /// This node's identity.
     pub identity: Identity,
     /// The error while there is no space to write the configuration. The write waits until space is available.
-    pub lacks_room: watch::Receiver<Option<String>>,
+    pub lacks_space: watch::Receiver<Option<String>>,
     _lock: StateLock,
 }
 
@@ -52,7 +52,7 @@ pub enum LaunchError {
 pub async fn launch(state: StateDir, listen: SocketAddr, addr: Option<String>) -> Result<Running, LaunchError> {
     let StateDir { identity, store, peers, disks, lock } = state;
     let life = store.load().map_err(StartError::from)?.incarnation;
-    let lacks_room = store.wait_for_room();
+    let lacks_space = store.wait_for_space();
     let join = JoinServer::new(identity.timing);
     let transport = QuicTransport::start(QuicOptions {
         me: identity.node,
@@ -81,7 +81,7 @@ pub async fn launch(state: StateDir, listen: SocketAddr, addr: Option<String>) -
     if let Some(key) = key {
         tokio::spawn(register_key(Arc::downgrade(&cluster), identity.node, key));
     }
-    Ok(Running { cluster, transport, identity, lacks_room, _lock: lock })
+    Ok(Running { cluster, transport, identity, lacks_space, _lock: lock })
 }
 
 /// Registers the key of a node that joined before the configuration had keys.

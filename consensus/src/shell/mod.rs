@@ -10,6 +10,6 @@ pub mod integrity;
 pub mod join;
 pub mod launch;
 pub mod redb_store;
-mod room;
+mod space_wait;
 pub mod state;
 pub mod survivor;

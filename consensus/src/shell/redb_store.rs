@@ -5,7 +5,7 @@
 //!
 //! Excludes: the search for damage (`integrity`).
 
-use super::room::{PatientFile, Room};
+use super::space_wait::{PatientFile, SpaceWait};
 use crate::machine::Request;
 use crate::store::{Batch, EntryKind, Hard, LogEntry, Saved, SnapshotData, Store, StoreError};
 use cluster::ids::Incarnation;
@@ -25,13 +25,13 @@ const VERSION: u32 = 4;
 /// The store on disk.
 pub struct RedbStore {
     database: Arc<Database>,
-    room: Arc<Room>,
+    space_wait: Arc<SpaceWait>,
 }
 
 impl Drop for RedbStore {
     fn drop(&mut self) {
         // A call that still waits for space would keep the daemon from exiting.
-        self.room.is_patient.store(false, Ordering::Release);
+        self.space_wait.is_patient.store(false, Ordering::Release);
     }
 }
 
@@ -53,8 +53,8 @@ impl RedbStore {
         let at = |e: redb::DatabaseError| StoreError(format!("{}: {e}", path.display()));
         let mut options = std::fs::OpenOptions::new();
         let file = options.read(true).write(true).create(true).truncate(false).open(path).map_err(|e| at(e.into()))?;
-        let room = Arc::<Room>::default();
-        let file = PatientFile::new(file, Arc::clone(&room)).map_err(at)?;
+        let space_wait = Arc::<SpaceWait>::default();
+        let file = PatientFile::new(file, Arc::clone(&space_wait)).map_err(at)?;
         let mut database = Database::builder().create_with_backend(file).map_err(at)?;
         // This also mends the record of free pages, which is no damage to the contents.
         database.check_integrity().map_err(at)?;
@@ -75,13 +75,13 @@ impl RedbStore {
             meta.insert("version", encode(&VERSION)?.as_slice()).map_err(failed)?;
         }
         write.commit().map_err(failed)?;
-        Ok(RedbStore { database: Arc::new(database), room })
+        Ok(RedbStore { database: Arc::new(database), space_wait })
     }
 
     /// From now on, a write that finds no space waits instead of failing. The returned receiver shows the error meanwhile.
-    pub fn wait_for_room(&self) -> watch::Receiver<Option<String>> {
-        self.room.is_patient.store(true, Ordering::Release);
-        self.room.lacks.subscribe()
+    pub fn wait_for_space(&self) -> watch::Receiver<Option<String>> {
+        self.space_wait.is_patient.store(true, Ordering::Release);
+        self.space_wait.lacks.subscribe()
     }
 
     /// Makes a batch durable, in the calling thread.

@@ -192,15 +192,15 @@ async fn an_address_is_free_when_shutdown_returns() {
     tokio::net::TcpListener::bind(addr).await.expect("TCP");
 }
 
-/// Blocks in `receive` while the gate is closed.
-struct Gated {
-    gate: Arc<std::sync::Mutex<()>>,
+/// Blocks in `receive` while the power switch is closed.
+struct Blocking {
+    mutex: Arc<std::sync::Mutex<()>>,
     listener: Listener,
 }
 
-impl Receiver for Gated {
+impl Receiver for Blocking {
     fn receive(&self, from: Peer, message: Message) {
-        drop(self.gate.lock());
+        drop(self.mutex.lock());
         self.listener.receive(from, message);
     }
     fn session_ended(&self, node: NodeId) {
@@ -213,10 +213,10 @@ async fn the_local_message_queue_is_bounded() {
     let mut a = start(1).await;
     let (send, events) = mpsc::unbounded_channel();
     a.events = events;
-    let gate = Arc::new(std::sync::Mutex::new(()));
-    a.transport.register(Channel::Token, Arc::new(Gated { gate: gate.clone(), listener: Listener(send) }));
+    let mutex = Arc::new(std::sync::Mutex::new(()));
+    a.transport.register(Channel::Token, Arc::new(Blocking { mutex: mutex.clone(), listener: Listener(send) }));
     {
-        let _closed = gate.lock().unwrap();
+        let _closed = mutex.lock().unwrap();
         for _ in 0..200_000 {
             a.transport.send(NodeId(1), Channel::Token, Message::new("too many"));
         }
@@ -324,7 +324,7 @@ async fn a_refusing_peer_is_retried_slowly() {
     assert!((1..=20).contains(&tethers), "{tethers} tethers in 2 s");
 }
 
-/// A roll with these members.
+/// A member list with these members.
 fn member_list(nodes: &[&Node], next: u32) -> MemberList {
     MemberList { epoch: Epoch(1), nodes: nodes.iter().map(|n| (n.transport.local(), n.addr.clone())).collect(), next }
 }
@@ -347,7 +347,7 @@ async fn certificates_with_other_keys_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn peers_refresh_outdated_rolls() {
+async fn peers_refresh_outdated_member_lists() {
     let (mut a, b, c) = (start(1).await, start(2).await, start(3).await);
     // Node 1 was away when node 3 joined.
     a.transport.configure(Incarnation(1), &member_list(&[&a, &b], 3));

@@ -172,7 +172,7 @@ impl PatientDevice {
         });
     }
 
-    async fn wait_for_room(&self, error: &io::Error) {
+    async fn wait_for_space(&self, error: &io::Error) {
         self.set(|c| c.no_room = Some(error.to_string()));
         tokio::time::sleep(ROOM_PAUSE).await;
     }
@@ -217,7 +217,7 @@ impl PatientDevice {
                 if !is_no_space(&error) {
                     return Err(error);
                 }
-                self.wait_for_room(&error).await;
+                self.wait_for_space(&error).await;
             }
         }
         Ok(())
@@ -239,7 +239,7 @@ impl BlockDevice for PatientDevice {
             let mut waited = false;
             loop {
                 match self.write_now(at, parts.clone()).await {
-                    Err(error) if is_no_space(&error) => self.wait_for_room(&error).await,
+                    Err(error) if is_no_space(&error) => self.wait_for_space(&error).await,
                     Ok(()) if waited => {
                         self.has_space();
                         return Ok(());
@@ -295,7 +295,7 @@ impl BlockDevice for PatientDevice {
                 }
                 match self.change(self.device.flush()).await {
                     Err(error) if is_no_space(&error) => {
-                        self.wait_for_room(&error).await;
+                        self.wait_for_space(&error).await;
                         waited = true;
                     }
                     Err(error) => return Err(error),

@@ -256,9 +256,9 @@ impl<'a> Leader<'a> {
                 None => inbox.recv().await.ok_or_else(|| Failure::new("another term has begun"))?,
             };
             let (mut book, mut old) = (self.book.lock().await, Vec::new());
-            let (log, lacks_room) = (&book.council.log, |journal: &Journal<'_>| journal.free_space() < SPARE_BYTES);
+            let (log, lacks_space) = (&book.council.log, |journal: &Journal<'_>| journal.free_space() < SPARE_BYTES);
             let (mut count, mut bytes) = (log.end() - log.decided, log.bytes_from(log.decided));
-            if lacks_room(&book.journal) && full_until <= Instant::now() && book.journal.reserve(SPARE_BYTES).await.is_err() {
+            if lacks_space(&book.journal) && full_until <= Instant::now() && book.journal.reserve(SPARE_BYTES).await.is_err() {
                 full_until = Instant::now() + SLACK;
             }
             let left = self.home.spec(Spec::max_log).unwrap_or(u64::MAX).saturating_sub(book.journal.bytes());
@@ -271,7 +271,7 @@ impl<'a> Leader<'a> {
                 && let Some(caller) = next.take()
             {
                 (count, bytes, next) = (count + 1, bytes + caller.body.len(), inbox.try_recv().ok());
-                let has_space = !lacks_room(&book.journal) && (book.record.len() as u64) < left;
+                let has_space = !lacks_space(&book.journal) && (book.record.len() as u64) < left;
                 old.extend(self.admit(&mut book, caller, has_space));
             }
             self.settle(&mut book).await?;

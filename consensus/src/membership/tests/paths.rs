@@ -4,7 +4,7 @@ use super::*;
 
 /// What the leader has done.
 #[derive(Debug, PartialEq)]
-enum Deed {
+enum LeaderAction {
     Nothing,
     Declares(Vec<u32>),
     HandsTo(u32),
@@ -16,7 +16,7 @@ impl Leader {
         let mut leader = Leader::new(nodes, true);
         leader.paths = (2..=nodes).map(|node| (node, PathReport::default())).collect();
         leader.change(|config| *config = Config { epoch: config.epoch.next(), ..test_config(nodes, copies, 64) });
-        assert_eq!(leader.run(4000), Deed::Nothing);
+        assert_eq!(leader.run(4000), LeaderAction::Nothing);
         leader
     }
 
@@ -47,26 +47,28 @@ impl Leader {
     }
 
     /// Lets all nodes send heartbeats until the leader acts, for at most so many milliseconds.
-    fn run(&mut self, time: u64) -> Deed {
+    fn run(&mut self, time: u64) -> LeaderAction {
         for now in (self.clock..self.clock + time).step_by(50).skip(1) {
             for node in 2..=self.nodes {
                 self.beat(now, node, 5, Some(now));
-                let deed = self.out.iter().find_map(|output| match output {
-                    Output::Propose(Command::NodesDown { nodes }) => Some(Deed::Declares(nodes.iter().map(|n| n.0.0).collect())),
-                    Output::HandOver(heir) => Some(Deed::HandsTo(heir.0)),
+                let action = self.out.iter().find_map(|output| match output {
+                    Output::Propose(Command::NodesDown { nodes }) => {
+                        Some(LeaderAction::Declares(nodes.iter().map(|n| n.0.0).collect()))
+                    }
+                    Output::HandOver(heir) => Some(LeaderAction::HandsTo(heir.0)),
                     _ => None,
                 });
-                if let Some(deed) = deed {
-                    return deed;
+                if let Some(action) = action {
+                    return action;
                 }
             }
             self.step(now, Input::Tick);
         }
-        Deed::Nothing
+        LeaderAction::Nothing
     }
 
     fn expel(&mut self, node: u32) {
-        assert_eq!(self.run(6000), Deed::Declares(vec![node]));
+        assert_eq!(self.run(6000), LeaderAction::Declares(vec![node]));
         self.change(|config| _ = config.apply(&Command::NodesDown { nodes: vec![(NodeId(node), Incarnation(1))] }));
     }
 
@@ -75,7 +77,7 @@ impl Leader {
     }
 }
 
-fn after_losing(nodes: u32, copies: u32, paths: &[(u32, u32, u8)]) -> Deed {
+fn after_losing(nodes: u32, copies: u32, paths: &[(u32, u32, u8)]) -> LeaderAction {
     let mut leader = Leader::with_data(nodes, copies);
     leader.lose(paths);
     leader.run(20_000)
@@ -83,30 +85,30 @@ fn after_losing(nodes: u32, copies: u32, paths: &[(u32, u32, u8)]) -> Deed {
 
 #[test]
 fn the_shared_node_leaves() {
-    assert_eq!(after_losing(3, 2, &[(1, 2, 40), (3, 2, 40)]), Deed::Declares(vec![2]));
-    assert_eq!(after_losing(3, 2, &[(2, 1, 40), (2, 3, 40)]), Deed::Declares(vec![2]));
-    assert_eq!(after_losing(3, 2, &[(1, 2, 22), (3, 2, 40)]), Deed::Declares(vec![2]), "one rate lags behind");
-    assert_eq!(after_losing(3, 2, &[(2, 1, 40), (3, 1, 40)]), Deed::HandsTo(2));
-    assert_eq!(after_losing(3, 2, &[(2, 3, 40)]), Deed::Declares(vec![3]), "one of a pair leaves");
+    assert_eq!(after_losing(3, 2, &[(1, 2, 40), (3, 2, 40)]), LeaderAction::Declares(vec![2]));
+    assert_eq!(after_losing(3, 2, &[(2, 1, 40), (2, 3, 40)]), LeaderAction::Declares(vec![2]));
+    assert_eq!(after_losing(3, 2, &[(1, 2, 22), (3, 2, 40)]), LeaderAction::Declares(vec![2]), "one rate lags behind");
+    assert_eq!(after_losing(3, 2, &[(2, 1, 40), (3, 1, 40)]), LeaderAction::HandsTo(2));
+    assert_eq!(after_losing(3, 2, &[(2, 3, 40)]), LeaderAction::Declares(vec![3]), "one of a pair leaves");
 }
 
 #[test]
 fn no_node_leaves_in_vain() {
-    assert_eq!(after_losing(3, 2, &[(1, 2, 29), (3, 2, 29), (2, 1, 29)]), Deed::Nothing, "the loss is not severe");
-    assert_eq!(after_losing(3, 3, &[(1, 2, 40), (2, 3, 25), (3, 1, 25)]), Deed::Nothing, "the switch is bad");
-    assert_eq!(after_losing(3, 1, &[(1, 2, 40), (3, 2, 40)]), Deed::Nothing, "n2 has the last copy");
+    assert_eq!(after_losing(3, 2, &[(1, 2, 29), (3, 2, 29), (2, 1, 29)]), LeaderAction::Nothing, "the loss is not severe");
+    assert_eq!(after_losing(3, 3, &[(1, 2, 40), (2, 3, 25), (3, 1, 25)]), LeaderAction::Nothing, "the switch is bad");
+    assert_eq!(after_losing(3, 1, &[(1, 2, 40), (3, 2, 40)]), LeaderAction::Nothing, "n2 has the last copy");
 }
 
 #[test]
 fn a_full_link_excludes_no_node() {
-    let deed = |from, to| {
+    let action = |from, to| {
         let mut leader = Leader::with_data(3, 2);
         leader.lose(&[(2, 1, 40), (2, 3, 40)]);
         leader.rates.entry(from).or_default().entry(NodeId(to)).or_default().kb_per_s = 1000;
         leader.run(20_000)
     };
-    assert_eq!(deed(2, 3), Deed::Nothing);
-    assert_eq!(deed(3, 2), Deed::Declares(vec![2]), "the data flows in the other direction");
+    assert_eq!(action(2, 3), LeaderAction::Nothing);
+    assert_eq!(action(3, 2), LeaderAction::Declares(vec![2]), "the data flows in the other direction");
 }
 
 #[test]
@@ -115,7 +117,7 @@ fn an_exclusion_keeps_the_majority() {
     leader.change(|config| _ = config.apply(&Command::NodesDown { nodes: vec![(NodeId(3), Incarnation(1))] }));
     leader.nodes = 2;
     leader.lose(&[(1, 2, 60)]);
-    assert_eq!(leader.run(20_000), Deed::Nothing);
+    assert_eq!(leader.run(20_000), LeaderAction::Nothing);
 }
 
 #[test]
@@ -123,16 +125,16 @@ fn an_unrecovered_copy_replaces_none() {
     let mut leader = Leader::with_data(3, 2);
     leader.change(|config| config.nodes.get_mut(&NodeId(3)).unwrap().changed = config.epoch);
     leader.lose(&[(1, 2, 40), (3, 2, 40)]);
-    assert_eq!(leader.run(20_000), Deed::Nothing);
+    assert_eq!(leader.run(20_000), LeaderAction::Nothing);
 }
 
 #[test]
 fn a_sick_leader_expels_no_other_node() {
     let mut leader = Leader::with_data(3, 2);
     leader.lose(&[(2, 1, 40), (3, 1, 40)]);
-    let deeds: Vec<Deed> = (0..300).map(|_| leader.run(250)).collect();
-    assert!(deeds.iter().all(|deed| matches!(deed, Deed::Nothing | Deed::HandsTo(2))), "{deeds:?}");
-    let attempts = deeds.windows(2).filter(|pair| matches!(pair, [Deed::Nothing, Deed::HandsTo(_)])).count();
+    let actions: Vec<LeaderAction> = (0..300).map(|_| leader.run(250)).collect();
+    assert!(actions.iter().all(|action| matches!(action, LeaderAction::Nothing | LeaderAction::HandsTo(2))), "{actions:?}");
+    let attempts = actions.windows(2).filter(|pair| matches!(pair, [LeaderAction::Nothing, LeaderAction::HandsTo(_)])).count();
     assert!((1..4).contains(&attempts), "a failed hand-over pauses, and begins again: {attempts}");
 }
 
@@ -141,7 +143,7 @@ fn loss_decides_about_a_broken_pair() {
     let mut leader = Leader::with_data(3, 2);
     leader.lose(&[(3, 1, 25)]);
     leader.part(2, 1);
-    assert_eq!(leader.run(1000), Deed::HandsTo(3));
+    assert_eq!(leader.run(1000), LeaderAction::HandsTo(3));
 }
 
 #[test]
@@ -153,10 +155,10 @@ fn each_return_needs_a_longer_calm() {
         leader.expel(2);
         assert!(leader.keeps_out(2), "from the first moment");
         leader.lose(&[(1, 2, 21)]);
-        assert!(leader.run(30_000) == Deed::Nothing && leader.keeps_out(2));
+        assert!(leader.run(30_000) == LeaderAction::Nothing && leader.keeps_out(2));
         leader.lose(&[(1, 2, 15), (3, 2, 15)]);
-        assert!(leader.run(wait - 500) == Deed::Nothing && leader.keeps_out(2), "{wait}");
-        assert!(leader.run(1000) == Deed::Nothing && !leader.keeps_out(2), "{wait}");
+        assert!(leader.run(wait - 500) == LeaderAction::Nothing && leader.keeps_out(2), "{wait}");
+        assert!(leader.run(1000) == LeaderAction::Nothing && !leader.keeps_out(2), "{wait}");
         leader.change(|config| *config = Config { epoch: config.epoch.next(), ..members.clone() });
     }
 }
@@ -168,7 +170,7 @@ fn only_sick_and_spare_nodes_stay_outside() {
         let mut leader = Leader::with_data(3, copies);
         leader.change(|config| _ = config.apply(&Command::NodesDown { nodes: vec![(NodeId(2), Incarnation(1))] }));
         leader.lose(paths);
-        assert_eq!(leader.run(5000), Deed::Nothing);
+        assert_eq!(leader.run(5000), LeaderAction::Nothing);
         leader.keeps_out(2)
     };
     assert!(keeps_out(2, &[(1, 2, 40), (3, 2, 40)]));
@@ -183,34 +185,34 @@ fn a_witness_leaves_before_a_data_node() {
     leader.step(leader.clock, Input::Role(Role::Mounts, true));
     leader.roles.insert(2, VecSet::new());
     leader.part(2, 1);
-    assert_eq!(leader.run(1000), Deed::HandsTo(3));
+    assert_eq!(leader.run(1000), LeaderAction::HandsTo(3));
     leader.step(leader.clock, Input::Raft(status(4, 2, 1, true, 3)));
     leader.step(leader.clock, Input::Raft(status(5, 1, 1, true, 3)));
-    assert_eq!(leader.run(1000), Deed::HandsTo(3), "also if it has just won an election");
+    assert_eq!(leader.run(1000), LeaderAction::HandsTo(3), "also if it has just won an election");
 }
 
 #[test]
 fn mounts_and_services_outweigh_the_leadership() {
-    let deed = |own: &[Role], other: Option<&[Role]>| {
+    let action = |own: &[Role], other: Option<&[Role]>| {
         let mut leader = Leader::with_data(3, 2);
         own.iter().for_each(|role| leader.step(leader.clock, Input::Role(*role, true)));
         leader.roles.extend(other.map(|roles| (2, roles.iter().copied().collect())));
         leader.part(2, 1);
         leader.run(5000)
     };
-    assert_eq!(deed(&[Role::Services], Some(&[Role::Mounts])), Deed::HandsTo(3));
-    assert_eq!(deed(&[Role::Mounts], Some(&[Role::Mounts, Role::Services])), Deed::HandsTo(3));
-    assert_eq!(deed(&[Role::Mounts], Some(&[Role::Mounts])), Deed::Declares(vec![2]));
-    assert_eq!(deed(&[], None), Deed::Declares(vec![2]), "an earlier release names no roles");
+    assert_eq!(action(&[Role::Services], Some(&[Role::Mounts])), LeaderAction::HandsTo(3));
+    assert_eq!(action(&[Role::Mounts], Some(&[Role::Mounts, Role::Services])), LeaderAction::HandsTo(3));
+    assert_eq!(action(&[Role::Mounts], Some(&[Role::Mounts])), LeaderAction::Declares(vec![2]));
+    assert_eq!(action(&[], None), LeaderAction::Declares(vec![2]), "an earlier release names no roles");
 }
 
 #[test]
 fn a_witness_passes_the_leadership_on() {
     let mut leader = Leader::with_data(3, 2);
-    assert_eq!(leader.run(20_000), Deed::Nothing);
+    assert_eq!(leader.run(20_000), LeaderAction::Nothing);
     leader.make_witness(1);
     leader.lose(&[(2, 3, 25)]);
-    assert_eq!(leader.run(20_000), Deed::Nothing, "the cluster is not at rest");
+    assert_eq!(leader.run(20_000), LeaderAction::Nothing, "the cluster is not at rest");
     leader.lose(&[]);
-    assert_eq!([leader.run(11_000), leader.run(9000)], [Deed::HandsTo(2), Deed::Nothing]);
+    assert_eq!([leader.run(11_000), leader.run(9000)], [LeaderAction::HandsTo(2), LeaderAction::Nothing]);
 }

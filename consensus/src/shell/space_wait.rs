@@ -3,8 +3,8 @@
 //!
 //! Invariants:
 //! - Those of [`Unflushed`].
-//! - Calls wait only while [`Room::is_patient`] is set. Earlier, a command that creates a node should fail. Later, the daemon must
-//!   be able to exit.
+//! - Calls wait only while [`SpaceWait::is_patient`] is set. Earlier, a command that creates a node should fail. Later, the
+//!   daemon must be able to exit.
 
 use bytes::Bytes;
 use cluster::unflushed::{Unflushed, is_no_space};
@@ -24,13 +24,13 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 /// Whether calls wait for space, and the error that they got.
 #[derive(Default)]
-pub(super) struct Room {
+pub(super) struct SpaceWait {
     pub is_patient: AtomicBool,
     /// The error of a call that waits for space.
     pub lacks: watch::Sender<Option<String>>,
 }
 
-impl Room {
+impl SpaceWait {
     fn tell(&self, lacks: Option<String>) {
         self.lacks.send_if_modified(|old| std::mem::replace(old, lacks) != *old);
     }
@@ -42,7 +42,7 @@ pub(super) struct PatientFile {
     /// The same open file, to reserve its space.
     space: File,
     unflushed: Mutex<Unflushed>,
-    room: Arc<Room>,
+    space_wait: Arc<SpaceWait>,
 }
 
 impl std::fmt::Debug for PatientFile {
@@ -52,9 +52,9 @@ impl std::fmt::Debug for PatientFile {
 }
 
 impl PatientFile {
-    pub(super) fn new(file: File, room: Arc<Room>) -> Result<Self, redb::DatabaseError> {
+    pub(super) fn new(file: File, space_wait: Arc<SpaceWait>) -> Result<Self, redb::DatabaseError> {
         let space = file.try_clone()?;
-        let file = PatientFile { file: FileBackend::new(file)?, space, unflushed: Mutex::default(), room };
+        let file = PatientFile { file: FileBackend::new(file)?, space, unflushed: Mutex::default(), space_wait };
         // Files of older versions have holes, so their space is reserved here.
         if let Err(error) = file.reserve(file.file.len()?) {
             tracing::debug!("cannot reserve space for the store: {error}");
@@ -79,14 +79,14 @@ impl PatientFile {
         let mut waited = false;
         loop {
             match call() {
-                Err(error) if is_no_space(&error) && self.room.is_patient.load(Ordering::Acquire) => {
-                    self.room.tell(Some(error.to_string()));
+                Err(error) if is_no_space(&error) && self.space_wait.is_patient.load(Ordering::Acquire) => {
+                    self.space_wait.tell(Some(error.to_string()));
                     waited = true;
                     std::thread::sleep(PAUSE);
                 }
                 done => {
                     if waited {
-                        self.room.tell(None);
+                        self.space_wait.tell(None);
                     }
                     return done;
                 }
