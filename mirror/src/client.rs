@@ -9,11 +9,11 @@
 //! - After a lost message, nothing more goes to that copy until the groups that it lacks have been sent again, in order. The
 //!   copy's server refuses groups that were already in flight on the next session.
 //! - A group is in flight to a copy at most once in an epoch at any time, so resends cannot pile up.
-//! - A group starts for all copies at once, and only when all their links have room. So a fast copy is never far ahead of a slow
+//! - A group starts for all copies at once, and only when all their links have space. So a fast copy is never far ahead of a slow
 //!   one, and a recovery has little to exchange.
 //! - The number of bytes in flight per mirror is limited, which bounds the queues of the disks. Further groups wait here, unsent.
 //!
-//! Excludes: reads, transport, the room in the links (`window`).
+//! Excludes: reads, transport, the space in the links (`window`).
 
 use crate::api::{MirrorError, Version, WriteGroup};
 use crate::format::{Digest, TAG_BYTES, seal};
@@ -38,8 +38,8 @@ pub(crate) struct Target {
     pub node: NodeId,
 }
 
-/// Takes room for a number of bytes in the links to all the given copies. Returns false if one of the links has none.
-pub(crate) type TakeRoom<'a> = &'a mut dyn FnMut(&[Target], usize) -> bool;
+/// Takes space for a number of bytes in the links to all the given copies. Returns false if one of the links has none.
+pub(crate) type TakeSpace<'a> = &'a mut dyn FnMut(&[Target], usize) -> bool;
 
 /// The parts of a view that the client needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub(crate) struct Facts {
 /// Instructions for the shell, which performs them in order.
 #[derive(Debug)]
 pub(crate) enum Output {
-    /// Send a group to a copy, then call `written` or `lost`. The group has got room for `bytes` in the link.
+    /// Send a group to a copy, then call `written` or `lost`. The group has got space for `bytes` in the link.
     Send { target: Target, epoch: Epoch, head: WriteHead, data: Vec<Bytes>, bytes: usize },
     /// Notify a copy that groups are complete.
     Completed { target: Target, epoch: Epoch, mirror: MirrorId, writer: Writer, upto: u64 },
@@ -184,7 +184,7 @@ impl ClientCore {
         mirror: MirrorId,
         lease: bool,
         clock: &mut dyn FnMut() -> u64,
-        take_room: TakeRoom<'_>,
+        take_space: TakeSpace<'_>,
         out: &mut Vec<Output>,
     ) {
         let Some(writer) = self.facts.writer else { return };
@@ -202,7 +202,7 @@ impl ClientCore {
                     && queue.attempts(target.disk, Attempt::InFlight).all(|other| other < at);
                 let group = &mut queue.groups[at];
                 let bytes = group.bytes;
-                if !is_due || !take_room(&[*target], bytes) {
+                if !is_due || !take_space(&[*target], bytes) {
                     is_behind = true;
                     break;
                 }
@@ -217,7 +217,7 @@ impl ClientCore {
         while let Some(group) = queue.groups.get_mut(queue.sent) {
             let bytes = group.bytes;
             let is_full = queue.sent > 0 && (queue.in_flight + bytes > WINDOW_BYTES || queue.sent >= WINDOW_GROUPS);
-            if is_full || group.digests.is_none() || !take_room(targets, bytes) {
+            if is_full || group.digests.is_none() || !take_space(targets, bytes) {
                 break;
             }
             if group.counter == 0 {
@@ -363,10 +363,10 @@ impl ClientCore {
         self.queues.iter().filter(|_| self.facts.ready).filter_map(move |(mirror, queue)| {
             let (oldest, me) = (queue.groups.front()?, self.facts.writer?.node);
             let targets = self.facts.mirrors.get(mirror).filter(|targets| !targets.is_empty());
-            // A group that is not sent yet waits for room in the links. If other groups have that room, they show the progress.
-            let has_turn = targets.into_iter().flatten().all(|t| t.node == me || !busy.contains(&t.node));
+            // A group that is not sent yet waits for space in the links. If other groups have that space, they show the progress.
+            let is_next = targets.into_iter().flatten().all(|t| t.node == me || !busy.contains(&t.node));
             let is_awaited =
-                |t: &&Target| if queue.sent > 0 { oldest.waiting.contains_key(&t.disk) } else { has_turn && t.node != me };
+                |t: &&Target| if queue.sent > 0 { oldest.waiting.contains_key(&t.disk) } else { is_next && t.node != me };
             Some((*mirror, targets.map(|targets| targets.iter().filter(is_awaited).map(|t| t.disk).collect())))
         })
     }

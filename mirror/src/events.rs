@@ -57,7 +57,8 @@ pub enum MirrorEvent {
         epoch: Epoch,
     },
     /// The storage under a disk has run out of space, or has space again. Writes that need space wait.
-    DiskRoom {
+    #[serde(rename = "disk_room")]
+    DiskSpace {
         /// The affected disk.
         disk: DiskId,
         /// The error, if there is no space.
@@ -173,7 +174,8 @@ pub struct DiskStatus {
     /// Whether it works without direct I/O.
     pub buffered: bool,
     /// The error, if writes wait for space.
-    pub no_room: Option<String>,
+    #[serde(rename = "no_room")]
+    pub no_space: Option<String>,
     /// Its errors so far.
     pub errors: DiskErrors,
     /// Number of log blocks in use.

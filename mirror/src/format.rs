@@ -166,7 +166,7 @@ impl Geometry {
     /// Returns the areas of a disk of this size, with a log of the default size.
     pub fn for_disk(blocks: u64) -> Option<Geometry> {
         let log_blocks = (blocks / 16).clamp(LOG_BLOCKS_MIN, LOG_BLOCKS_MAX);
-        // The configuration takes its room from the log. So a new disk can replace an older one of the same size.
+        // The configuration takes its space from the log. So a new disk can replace an older one of the same size.
         let free_space = (log_blocks - LOG_BLOCKS_MIN) / 32;
         Self::with_log(blocks, LOG_START + free_space, log_blocks - free_space, DATA_BLOCKS_MAX)
     }
@@ -361,7 +361,7 @@ impl Label {
             newest: MirrorId(get_u32(b, 208)),
             zones: Zones::decode(g, &b[LABEL_ZONES_AT..]),
         };
-        // The limit leaves room for sequence and generation to grow forever.
+        // The limit leaves space for sequence and generation to grow forever.
         let high = u64::MAX / 2;
         if stored != made
             || label.tail_pos >= g.log_blocks

@@ -315,7 +315,7 @@ impl LogState {
         self.blocks
     }
 
-    /// Appends a record. The caller must have checked that there is room.
+    /// Appends a record. The caller must have checked that there is space.
     pub(crate) fn append(&mut self, blocks: u64, chain: Checksum) {
         assert!(blocks <= self.free(), "log overrun");
         self.head = Mark { pos: (self.head.pos + blocks) % self.blocks, sequence: self.head.sequence + 1, chain };

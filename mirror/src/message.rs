@@ -182,8 +182,8 @@ pub(crate) enum Request {
     /// With a `Cluster::position`, the node first applies its log that far. Reply: `Index`, with the number of those disks.
     /// Version 0.2.0 sends no position, and ignores it.
     Knows(MirrorId, #[serde(deserialize_with = "if_present")] Option<u64>),
-    /// Asks whether the disk's storage has room. Only a cluster with revisions knows it. Reply: `Written` or `Refused`.
-    HasRoom,
+    /// Asks whether the disk's storage has space. Only a cluster with revisions knows it. Reply: `Written` or `Refused`.
+    HasSpace,
     /// Counts the free blocks of copies on any disks of the node. It needs `Level::SHORTCUTS`. Reply: `Counts`.
     CountFree(Vec<(MirrorId, DiskId)>),
     /// List the tracked blocks from `first` on whose counters are above this one. It needs `Level::SNAPSHOTS`.

@@ -68,7 +68,7 @@ impl Incoming {
         (2 + self.head.slots.len() / 63 + skipped + self.data.count()) as u64
     }
 
-    /// Whether it writes runs. These take little room in the log, but change many tags.
+    /// Whether it writes runs. These take little space in the log, but change many tags.
     pub(crate) fn has_runs(&self) -> bool {
         self.kind == RecordKind::Write && self.head.slots.iter().any(Slot::is_run)
     }
@@ -488,7 +488,7 @@ impl DiskCore {
     }
 
     /// Decides what each incoming group changes, and lays out the writes.
-    /// The log must have room, and `missing` must return nothing.
+    /// The log must have space, and `missing` must return nothing.
     pub(crate) fn plan(&mut self, writes: Vec<Incoming>) -> Plan {
         self.pinned = writes.iter().flat_map(Incoming::tag_blocks).collect();
         let start = self.log.head();

@@ -49,10 +49,10 @@ pub enum Fault {
     /// Reads still show the lost data until a crash.
     FlushError,
     /// From now on, writes to blocks that were never written find no space, as in a sparse file on a full file system.
-    NoRoom,
+    NoSpace,
     /// The next flush finds no space, and loses everything that was not durable yet.
     /// Reads still show the lost data until a crash.
-    FlushNoRoom,
+    FlushNoSpace,
     /// The next write is acknowledged but never happens.
     LostWrite,
     /// The next write goes to the wrong place, this many blocks further on.
@@ -212,7 +212,7 @@ impl SimDisk {
             }
             Fault::LyingFlush => state.lying = true,
             Fault::Gone => state.gone = true,
-            Fault::NoRoom => state.full = true,
+            Fault::NoSpace => state.full = true,
             Fault::LosesWrites(one_in) => state.loses_one_in = one_in,
             Fault::Slow(delay) => state.delay = delay,
             other => state.faults.push(other),
@@ -335,7 +335,7 @@ impl SimDisk {
         }
     }
 
-    /// Never returns if the gate stops the call.
+    /// Never returns if the power switch stops the call.
     async fn pass(&self) {
         let power_switch = self.shared.state.lock().options.power_switch.clone();
         if !power_switch.pass() {
@@ -526,7 +526,7 @@ impl BlockDevice for SimDisk {
                 state.pending.clear();
                 return Err(eio("flush failed"));
             }
-            if state.take_fault(|f| matches!(f, Fault::FlushNoRoom)).is_some() {
+            if state.take_fault(|f| matches!(f, Fault::FlushNoSpace)).is_some() {
                 state.pending.clear();
                 return Err(io::ErrorKind::StorageFull.into());
             }

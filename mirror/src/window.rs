@@ -38,9 +38,9 @@ impl Size {
 #[derive(Debug, Default)]
 struct Share {
     used: usize,
-    /// Bytes that have left while mirrors waited. They count as used until the next `turn`, so that no newcomer takes them.
+    /// Bytes that have left while mirrors waited. They count as used until the next `next_round`, so that no newcomer takes them.
     freed: usize,
-    /// A mirror that found room here, but not in another link. It may send here even if others have taken the room since.
+    /// A mirror that found space here, but not in another link. It may send here even if others have taken the space since.
     promised: Option<MirrorId>,
 }
 
@@ -48,14 +48,15 @@ struct Share {
 #[derive(Debug, Default)]
 pub(crate) struct Window {
     shares: VecMap<(NodeId, Size), Share>,
-    /// The mirrors that wait for room, each with its place in the line.
+    /// The mirrors that wait for space, each with its place in the line.
     line: VecMap<MirrorId, u64>,
     last_place: u64,
-    turns: u64,
+    rounds: u64,
 }
 
 impl Window {
-    /// Takes room for a group in the links to all `peers`, or in none. If it returns false, a later `turn` names the mirror.
+    /// Takes space for a group in the links to all `peers`, or in none. If it returns false, a later `next_round` names the
+    /// mirror.
     pub(crate) fn take(&mut self, mirror: MirrorId, peers: &[NodeId], bytes: usize) -> bool {
         let (size, mut fits) = (Size::of(bytes), true);
         for peer in peers {
@@ -82,7 +83,7 @@ impl Window {
         true
     }
 
-    /// Records that a group has left the link to a peer, or was lost there. Returns whether the caller must call `turn`.
+    /// Records that a group has left the link to a peer, or was lost there. Returns whether the caller must call `next_round`.
     pub(crate) fn give_back(&mut self, peer: NodeId, bytes: usize) -> bool {
         let share = self.shares.entry((peer, Size::of(bytes))).or_default();
         if self.line.is_empty() {
@@ -95,12 +96,12 @@ impl Window {
 
     /// Returns the mirrors that wait, in the order in which they must try again. `ahead` gives the bytes that a mirror must
     /// send before its next small group, if it has one. An `fsync` may wait for that group, so half of the turns favour it.
-    pub(crate) fn turn(&mut self, ahead: impl Fn(MirrorId) -> Option<usize>) -> Vec<MirrorId> {
+    pub(crate) fn next_round(&mut self, ahead: impl Fn(MirrorId) -> Option<usize>) -> Vec<MirrorId> {
         self.shares.values_mut().for_each(|share| share.used -= std::mem::take(&mut share.freed));
         let mut line: Vec<MirrorId> = self.line.keys().copied().collect();
-        self.turns += 1;
+        self.rounds += 1;
         // Plain alternation could fall into step with two links, and give all turns of one link to small groups.
-        let favours = self.turns.count_ones() % 2 == 1;
+        let favours = self.rounds.count_ones() % 2 == 1;
         line.sort_by_cached_key(|mirror| (favours.then(|| ahead(*mirror)).flatten().unwrap_or(usize::MAX), self.line[mirror]));
         line
     }
@@ -127,7 +128,7 @@ mod tests {
     fn leave(window: &mut Window, peer: NodeId, peers: &[&[NodeId]]) -> Vec<u32> {
         assert!(window.give_back(peer, MIB));
         let mut sent = Vec::new();
-        for mirror in window.turn(|_| None) {
+        for mirror in window.next_round(|_| None) {
             while window.take(mirror, peers[mirror.0 as usize], MIB) {
                 sent.push(mirror.0);
             }
@@ -155,7 +156,7 @@ mod tests {
         assert!(window.take(MirrorId(5), &[B], MIB), "another link has room");
     }
 
-    /// The two links never have room at the same time.
+    /// The two links never have space at the same time.
     #[test]
     fn a_group_for_two_links_never_starves() {
         let peers: [&[NodeId]; 3] = [&[A], &[B], &[A, B]];

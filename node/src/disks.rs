@@ -42,7 +42,7 @@ impl Node {
         if !config.disks.iter().any(|(id, d)| d.node == self.cluster.local() && is_out(id)) {
             return;
         }
-        let works = |d: &mirror::DiskStatus| !d.faulted && !d.silent && d.no_room.is_none();
+        let works = |d: &mirror::DiskStatus| !d.faulted && !d.silent && d.no_space.is_none();
         for disk in self.mirror.status().disks.into_iter().filter(works).map(|d| d.disk) {
             let back = match config.disks.get(&disk).map(|d| d.health) {
                 Some(DiskHealth::Missing) => Command::DiskFound { disk },

@@ -80,7 +80,7 @@ impl Node {
     fn facts(&self) -> NodeFacts {
         let (status, config) = (self.mirror.status(), self.config());
         let copies = status.disks.iter().flat_map(|disk| disk.copies.iter().map(|copy| (disk.disk, copy)));
-        let full_disks = status.disks.iter().filter_map(|d| Some((format!("disk {}", d.disk), d.no_room.clone()?)));
+        let full_disks = status.disks.iter().filter_map(|d| Some((format!("disk {}", d.disk), d.no_space.clone()?)));
         let full_state = self.state_lacks_room.lock().clone().map(|why| ("the state directory".to_owned(), why));
         let path = |disk: &cluster::DiskId| self.paths.lock().get(&config.disks.get(disk)?.uuid).cloned();
         let facts_of = |d: &mirror::DiskStatus| DiskFacts { path: path(&d.disk), errors: Some(d.errors), buffered: d.buffered };
@@ -95,7 +95,7 @@ impl Node {
             disks: status.disks.iter().map(|d| (d.disk.0, facts_of(d))).collect(),
             disk_errors: self.disk_errors.lock().clone(),
             silent: status.disks.iter().filter(|d| d.silent).map(|d| d.disk.0).collect(),
-            no_room: full_disks.chain(full_state).collect(),
+            no_space: full_disks.chain(full_state).collect(),
             barred: self.local_bars(),
             findings: self.cluster.findings(),
             loss_marks: Some(self.losses.marks()),
@@ -158,7 +158,7 @@ impl Node {
             facts.silent.extend(known.silent);
             facts.builds.insert(node, known.build);
             facts.findings.insert(node, known.findings);
-            facts.no_room.extend(known.no_room.into_iter().map(|(what, why)| (node, what, why)));
+            facts.no_space.extend(known.no_space.into_iter().map(|(what, why)| (node, what, why)));
         }
         facts.name = self.name.get().cloned();
         facts.losses = self.losses.marks().open().map(|(_, loss)| loss.clone()).collect();

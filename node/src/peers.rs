@@ -68,7 +68,7 @@ impl Peers {
             services: OnceLock::new(),
             targets: OnceLock::new(),
         });
-        transport.register(Channel::Admin, Arc::new(Ear(Arc::downgrade(&peers))));
+        transport.register(Channel::Admin, Arc::new(MessageHandler(Arc::downgrade(&peers))));
         peers
     }
 
@@ -138,9 +138,9 @@ impl Peers {
     }
 }
 
-struct Ear(std::sync::Weak<Peers>);
+struct MessageHandler(std::sync::Weak<Peers>);
 
-impl Receiver for Ear {
+impl Receiver for MessageHandler {
     fn receive(&self, from: Peer, message: Message) {
         let Some(peers) = self.0.upgrade() else { return };
         match serde_json::from_slice(&message.head) {

@@ -149,7 +149,8 @@ pub(crate) struct NodeFacts {
     pub silent: Vec<u32>,
     /// The locations on this node that are out of space, each with its error.
     #[serde(default)]
-    pub no_room: Vec<(String, String)>,
+    #[serde(rename = "no_room")]
+    pub no_space: Vec<(String, String)>,
     /// A block for which the node has found no good copy.
     #[serde(default)]
     pub lost_block: Option<cluster::BlockNo>,

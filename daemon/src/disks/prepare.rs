@@ -213,21 +213,21 @@ fn reserve(file: &File, path: &Path, size: u64) -> Result<bool, String> {
     let free_space = nix::sys::statvfs::statvfs(path.parent().unwrap_or(Path::new("/"))).map_err(|e| failed(e.into()))?;
     #[allow(clippy::useless_conversion, reason = "the types differ between machines")]
     let free = u64::from(free_space.blocks_available()).saturating_mul(free_space.fragment_size().into());
-    let no_room = || {
+    let no_space = || {
         let (free, need) = (human(free), human(size.saturating_sub(has)));
         format!("its file system has {free} free, but the file needs {need}; choose a smaller size, or add --sparse")
     };
     // The check comes first, so that other programs on that file system do not run out of space meanwhile.
     if free < size.saturating_sub(has) {
-        return Err(no_room());
+        return Err(no_space());
     }
     loop {
-        let length = i64::try_from(size).map_err(|_| no_room())?;
+        let length = i64::try_from(size).map_err(|_| no_space())?;
         match fallocate(file, FallocateFlags::empty(), 0, length) {
             Ok(()) => return Ok(true),
             Err(nix::errno::Errno::EINTR) => {}
             Err(nix::errno::Errno::EOPNOTSUPP) => return Ok(false),
-            Err(nix::errno::Errno::ENOSPC | nix::errno::Errno::EDQUOT) => return Err(no_room()),
+            Err(nix::errno::Errno::ENOSPC | nix::errno::Errno::EDQUOT) => return Err(no_space()),
             Err(e) => return Err(failed(e.into())),
         }
     }

@@ -168,7 +168,7 @@ async fn start_node(
 /// Starts the node's tasks in the background.
 fn keep_up(node: &Arc<Node>, settings: &Settings, running: &Running) {
     node.keep_up(Upkeep { scrub_days: settings.scrub_days, collect_after: Duration::from_secs(settings.gc_after_s.into()) });
-    node.spawn(follow_room(Arc::downgrade(node), running.lacks_space.clone()));
+    node.spawn(follow_space(Arc::downgrade(node), running.lacks_space.clone()));
 }
 
 fn run_hooks(commands: &Commands, running: &Running) {
@@ -186,7 +186,7 @@ fn run_hooks(commands: &Commands, running: &Running) {
 }
 
 /// Reports when the state directory runs out of space, and when it has space again.
-async fn follow_room(node: Weak<Node>, mut lacks_space: cluster::watch::Receiver<Option<String>>) {
+async fn follow_space(node: Weak<Node>, mut lacks_space: cluster::watch::Receiver<Option<String>>) {
     while lacks_space.changed().await.is_ok() {
         let Some(node) = node.upgrade() else { return };
         node.state_lacks_room(lacks_space.borrow_and_update().clone());

@@ -132,7 +132,7 @@ pub enum ReceiveError {
     File(String, io::Error),
     /// The target cannot stage the stream, and has dropped it.
     #[error("it has {free} bytes free, and needs {needed} to stage the stream")]
-    NoRoom {
+    NoSpace {
         /// The bytes that the stream needs at least.
         needed: u64,
         /// The free bytes.

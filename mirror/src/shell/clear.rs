@@ -130,7 +130,7 @@ fn has_stray_blocks(config: &Config, disk: DiskId, bitmap: &Bitmap) -> bool {
     bitmap.count(0..info.blocks) > known.map(used).sum()
 }
 
-/// Asks the cluster to list all free space of a disk for clearing.
+/// Asks the cluster to list all free space of a disk for zeroing.
 pub(crate) async fn distrust_free_space(client: &Client, disk: DiskId) {
     while client.cluster.propose(Command::ClearFreeSpace { disk }).await == Err(ProposeError::Unavailable) {
         tokio::time::sleep(RETRY).await;

@@ -48,23 +48,23 @@ struct Tickets {
     waiting: BTreeMap<u64, oneshot::Sender<Result<Version, MirrorError>>>,
 }
 
-/// The room in the links to the peers.
+/// The space in the links to the peers.
 #[derive(Default)]
 struct Links {
     /// Locked after the core, and never during a call to the transport.
     window: Mutex<Window>,
-    /// Signalled when mirrors wait, and a link has room again.
+    /// Signalled when mirrors wait, and a link has space again.
     has_space: Notify,
 }
 
-/// The room that a group takes in the link to a peer, until the transport drops it.
-struct Room {
+/// The space that a group takes in the link to a peer, until the transport drops it.
+struct Reservation {
     links: Arc<Links>,
     peer: NodeId,
     bytes: usize,
 }
 
-impl Drop for Room {
+impl Drop for Reservation {
     fn drop(&mut self) {
         if self.links.window.lock().give_back(self.peer, self.bytes) {
             self.links.has_space.notify_one();
@@ -153,7 +153,7 @@ impl Client {
                 let Some(client) = sender.upgrade() else { return };
                 let lease = client.cluster.lease_valid();
                 client.step(|core, out| {
-                    let line = links.window.lock().turn(|mirror| core.bytes_before_small(mirror));
+                    let line = links.window.lock().next_round(|mirror| core.bytes_before_small(mirror));
                     line.into_iter().for_each(|mirror| client.pump_in(core, mirror, lease, out));
                 });
                 if !lease {
@@ -206,12 +206,12 @@ impl Client {
     }
 
     fn pump_in(&self, core: &mut ClientCore, mirror: MirrorId, lease: bool, out: &mut Vec<Output>) {
-        let mut take_room = |targets: &[Target], bytes| {
+        let mut take_space = |targets: &[Target], bytes| {
             let peers: Vec<NodeId> = targets.iter().map(|target| target.node).filter(|node| *node != self.me).collect();
             self.links.window.lock().take(mirror, &peers, bytes)
         };
         let may_send = lease && !self.deletions.is_holding();
-        core.pump(mirror, may_send, &mut || self.server.clock.fetch_add(1, Ordering::AcqRel) + 1, &mut take_room, out);
+        core.pump(mirror, may_send, &mut || self.server.clock.fetch_add(1, Ordering::AcqRel) + 1, &mut take_space, out);
     }
 
     /// Steps the core and performs its outputs. Outputs keep the order of the steps.
@@ -291,8 +291,8 @@ impl Client {
             self.server.write(epoch, disk, head, data, Box::new(move |reply| answered(Some(reply))));
         } else {
             let on_reply = Box::new(move |reply: Option<(Reply, Vec<Bytes>)>| answered(reply.map(|(r, _)| r)));
-            let room = Box::new(Room { links: Arc::clone(&self.links), peer: target.node, bytes });
-            self.rpc.write(target, epoch, head, data, room, on_reply);
+            let reservation = Box::new(Reservation { links: Arc::clone(&self.links), peer: target.node, bytes });
+            self.rpc.write(target, epoch, head, data, reservation, on_reply);
         }
     }
 

@@ -116,7 +116,7 @@ async fn read_copy(device: &dyn BlockDevice, place: u64, free_space: u64) -> io:
     found.map(Some).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// Whether a disk has room for a copy of this configuration.
+/// Whether a disk has space for a copy of this configuration.
 pub fn has_space<'a>(device: &'a dyn BlockDevice, config: &'a Config) -> BoxFuture<'a, bool> {
     Box::pin(async move { encode(config, 0, free_space(device).await).is_some() })
 }

@@ -229,9 +229,9 @@ impl Disk {
         *self.device.errors.lock()
     }
 
-    /// See `PatientDevice::lacks_room_for_long`.
-    pub(crate) async fn lacks_room_for_long(&self) {
-        self.device.lacks_room_for_long().await;
+    /// See `PatientDevice::lacks_space_for_long`.
+    pub(crate) async fn lacks_space_for_long(&self) {
+        self.device.lacks_space_for_long().await;
     }
 
     /// See `PatientDevice::leave_out_when_full`.
@@ -353,7 +353,7 @@ impl Disk {
         rx.await.is_ok() && !self.is_faulted()
     }
 
-    /// Waits for work, and for room in the log for it. Returns `None` if the disk has failed.
+    /// Waits for work, and for space in the log for it. Returns `None` if the disk has failed.
     async fn next_batch(&self) -> Option<Vec<(Incoming, Done)>> {
         loop {
             if self.is_faulted() {
@@ -362,7 +362,7 @@ impl Disk {
             let released = self.released.notified();
             tokio::pin!(released);
             released.as_mut().enable();
-            // Some room is reserved, so that uncertain groups can always be carried forward.
+            // Some space is reserved, so that uncertain groups can always be carried forward.
             let (free_space, reserve, tags_full) = self.with(|c| (c.log().free(), c.log().blocks() / 8, c.tags_full()));
             let mut batch = Vec::new();
             let (mut blocks, mut weight, mut starved) = (0, 0, false);
@@ -628,7 +628,7 @@ impl Disk {
             return;
         }
         let mut queue = self.queue.lock();
-        // This happens even while the disk is being closed: the groups that were accepted need the room.
+        // This happens even while the disk is being closed: the groups that were accepted need the space.
         if self.is_faulted() || queue.work.iter().any(|w| matches!(w, Work::Log(i, _) if i.kind == RecordKind::Carry)) {
             return;
         }

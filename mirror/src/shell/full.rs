@@ -1,6 +1,6 @@
 //! Lets the cluster continue without a disk whose storage stays full.
 //!
-//! Invariant: the disk stays unless each of its mirrors has another current copy with room. A full disk still serves reads, but
+//! Invariant: the disk stays unless each of its mirrors has another current copy with space. A full disk still serves reads, but
 //! the recovery of a new epoch would wait for it.
 
 use crate::message::{Reply, Request};
@@ -11,7 +11,7 @@ use cluster::config::Level;
 use std::collections::BTreeMap;
 
 /// Never returns.
-pub(crate) async fn follow_room(client: &Client, id: DiskId, disk: &Disk) {
+pub(crate) async fn follow_space(client: &Client, id: DiskId, disk: &Disk) {
     loop {
         disk.leave_out_when_full(|| Box::pin(is_spare(client, id))).await;
     }
@@ -27,7 +27,7 @@ async fn is_spare(client: &Client, id: DiskId) -> bool {
     }
     let mut full = vec![id];
     for (disk, node) in others {
-        if !matches!(client.ask(view.epoch(), node, disk, Request::HasRoom).await, Some((Reply::Written, _))) {
+        if !matches!(client.ask(view.epoch(), node, disk, Request::HasSpace).await, Some((Reply::Written, _))) {
             full.push(disk);
         }
     }

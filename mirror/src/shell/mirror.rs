@@ -164,7 +164,7 @@ impl Mirror {
         for (id, disk) in disks {
             mirror.add_open(id, disk)?;
         }
-        let receiver = Ear {
+        let receiver = MessageHandler {
             server: Arc::downgrade(&mirror.server),
             rpc: Arc::downgrade(&mirror.rpc),
             tasks: Arc::downgrade(&mirror.tasks),
@@ -305,7 +305,7 @@ impl Mirror {
                 tasks.spawn(clear::check_free_space(Arc::clone(&self.client), id, Arc::clone(&disk)));
                 let (server, client) = (Arc::clone(&self.server), Arc::clone(&self.client));
                 tasks.spawn(async move {
-                    tokio::join!(server.follow_condition(id, Arc::clone(&disk)), full::follow_room(&client, id, &disk));
+                    tokio::join!(server.follow_condition(id, Arc::clone(&disk)), full::follow_space(&client, id, &disk));
                 });
                 self.disk_tasks.lock().insert(id, tasks);
                 Ok(())
@@ -421,7 +421,7 @@ impl Mirror {
             .map(|(id, disk)| {
                 let (log_used, log_blocks, not_home, conflicts) = disk.counts();
                 let faulted = disk.is_faulted();
-                let Condition { silent, no_room } = disk.condition().borrow().clone();
+                let Condition { silent, no_space } = disk.condition().borrow().clone();
                 let (errors, copies) = (disk.errors(), copies(id));
                 let silent = silent || disk.is_held_out.load(Ordering::Acquire);
                 let buffered = disk.device().is_buffered();
@@ -430,7 +430,7 @@ impl Mirror {
                     faulted,
                     silent,
                     buffered,
-                    no_room,
+                    no_space,
                     errors,
                     log_used,
                     log_blocks,
@@ -445,7 +445,7 @@ impl Mirror {
             faulted: true,
             silent: false,
             buffered: false,
-            no_room: None,
+            no_space: None,
             errors: DiskErrors::default(),
             log_used: 0,
             log_blocks: 0,
@@ -534,7 +534,7 @@ async fn until_newer<T>(
 }
 
 /// Receives messages from other nodes.
-struct Ear {
+struct MessageHandler {
     server: Weak<Server>,
     rpc: Weak<Rpc>,
     tasks: Weak<Tasks>,
@@ -553,7 +553,7 @@ fn may_write(from: Peer, head: &WriteHead) -> bool {
     }
 }
 
-impl Receiver for Ear {
+impl Receiver for MessageHandler {
     fn receive(&self, from: Peer, message: Message) {
         use crate::message::Request;
         let (Some(server), Some(rpc), Some(tasks)) = (self.server.upgrade(), self.rpc.upgrade(), self.tasks.upgrade()) else {

@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::sync::RwLock;
 
 /// Pause before a retry after an out-of-space error.
-const ROOM_PAUSE: Duration = Duration::from_secs(1);
+const SPACE_PAUSE: Duration = Duration::from_secs(1);
 /// Number of checks after which a call has exceeded the limit, if it is the oldest one all the time. Checks are counted
 /// instead of time, because the disk is not to blame while the whole machine or the daemon is paused.
 const LOOKS: u32 = 4;
@@ -37,7 +37,7 @@ pub(crate) struct Condition {
     /// for that long.
     pub silent: bool,
     /// The error of a write that waits for space.
-    pub no_room: Option<String>,
+    pub no_space: Option<String>,
 }
 
 #[derive(Default)]
@@ -173,29 +173,29 @@ impl PatientDevice {
     }
 
     async fn wait_for_space(&self, error: &io::Error) {
-        self.set(|c| c.no_room = Some(error.to_string()));
-        tokio::time::sleep(ROOM_PAUSE).await;
+        self.set(|c| c.no_space = Some(error.to_string()));
+        tokio::time::sleep(SPACE_PAUSE).await;
     }
 
     fn has_space(&self) {
-        if self.condition.borrow().no_room.is_some() {
+        if self.condition.borrow().no_space.is_some() {
             self.set(|c| *c = Condition::default());
         }
     }
 
     /// For work that others wait for. Returns once the disk has lacked space for longer than the limit. The disk is then
     /// left out until there is space.
-    pub(crate) async fn lacks_room_for_long(&self) {
+    pub(crate) async fn lacks_space_for_long(&self) {
         self.leave_out_when_full(|| Box::pin(async { true })).await;
     }
 
-    /// Like `lacks_room_for_long`, but also waits until the cluster can spare the disk.
+    /// Like `lacks_space_for_long`, but also waits until the cluster can spare the disk.
     pub(crate) async fn leave_out_when_full<'a>(&self, is_spare: impl Fn() -> BoxFuture<'a, bool>) {
         let mut condition = self.condition();
-        while condition.wait_for(|c| c.no_room.is_some()).await.is_ok() {
-            let has_space = tokio::time::timeout(self.limit, condition.wait_for(|c| c.no_room.is_none())).await.is_ok();
+        while condition.wait_for(|c| c.no_space.is_some()).await.is_ok() {
+            let has_space = tokio::time::timeout(self.limit, condition.wait_for(|c| c.no_space.is_none())).await.is_ok();
             if !has_space && is_spare().await {
-                return self.set(|c| c.silent = c.no_room.is_some());
+                return self.set(|c| c.silent = c.no_space.is_some());
             }
         }
     }

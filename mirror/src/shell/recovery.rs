@@ -71,7 +71,7 @@ pub(crate) async fn recover(client: &Client, view: &Arc<View>) {
                 biased;
                 () = reconcile(client, view, mirror, disk, copy) => {}
                 // The next epoch excludes this disk.
-                () = device.lacks_room_for_long() => std::future::pending().await,
+                () = device.lacks_space_for_long() => std::future::pending().await,
             }
         })
     });
@@ -84,7 +84,7 @@ pub(crate) async fn recover(client: &Client, view: &Arc<View>) {
             biased;
             // If this fails, the disk reports its failure to the cluster.
             _ = async { disk.note_epoch(view.epoch(), copies).await && disk.note_cleared(view.config.cleared_on(id)).await } => {}
-            () = disk.lacks_room_for_long() => std::future::pending().await,
+            () = disk.lacks_space_for_long() => std::future::pending().await,
         }
     }
 }

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The bytes of replies that one disk reads for one peer, or that wait for room in the link.
+/// The bytes of replies that one disk reads for one peer, or that wait for space in the link.
 const PREPARED_BYTES: usize = 16 << 20;
 /// A reply of this size needs no turn. The number of questions limits the memory of such replies.
 const TINY_BYTES: usize = 8 * BLOCK_SIZE;
@@ -78,9 +78,9 @@ impl Replies {
         let (size, mut views) = (Size::of(bytes), self.cluster.view());
         tokio::select! {
             biased;
-            room = self.in_link.take((from, size), size.share(), bytes) => {
+            reservation = self.in_link.take((from, size), size.share(), bytes) => {
                 let channel = if bytes <= TINY_BYTES { rpc.reply_channel(from) } else { Channel::Mirror };
-                self.transport.send_counted(from, channel, message, Box::new(room));
+                self.transport.send_counted(from, channel, message, Box::new(reservation));
             }
             // The peer asks again in the new epoch. Old replies would delay its recovery.
             _ = views.wait_for(|view| view.epoch() > epoch) => {

@@ -53,8 +53,16 @@ impl Rpc {
         self.send(node, &Wire::Request { id, epoch, disk, request }, parts);
     }
 
-    /// Like `ask`, for a group that has room in the peer's window until `room` is dropped.
-    pub(crate) fn write(&self, to: Target, epoch: Epoch, head: WriteHead, parts: Vec<Bytes>, room: Receipt, on_reply: OnReply) {
+    /// Like `ask`, for a group that has space in the peer's window until `reservation` is dropped.
+    pub(crate) fn write(
+        &self,
+        to: Target,
+        epoch: Epoch,
+        head: WriteHead,
+        parts: Vec<Bytes>,
+        reservation: Receipt,
+        on_reply: OnReply,
+    ) {
         let id = self.calls.expect((to.node, epoch), on_reply);
         let message = Wire::Request { id, epoch, disk: to.disk, request: Request::Write(head) }.encode(parts);
         let large =
@@ -63,7 +71,7 @@ impl Rpc {
             to.node,
             Channel::Mirror,
             message,
-            if large.is_some() { Box::new((room, large)) } else { room },
+            if large.is_some() { Box::new((reservation, large)) } else { reservation },
         );
     }
 
@@ -79,7 +87,7 @@ impl Rpc {
         call.await
     }
 
-    /// Sends a reply that is too small to need room in the peer's window.
+    /// Sends a reply that is too small to need space in the peer's window.
     pub(crate) fn answer(&self, node: NodeId, id: u64, epoch: Epoch, reply: Reply) {
         self.transport.send(node, self.reply_channel(node), Wire::Reply { id, epoch, reply }.encode(Vec::new()));
     }

@@ -507,8 +507,8 @@ impl Server {
                 }
                 position.map_or(Reply::Written, |_| Reply::Index(carrying))
             }
-            Request::HasRoom => match self.state.lock().disks.get(&disk) {
-                Some(disk) if !disk.is_faulted() && disk.condition().borrow().no_room.is_none() => Reply::Written,
+            Request::HasSpace => match self.state.lock().disks.get(&disk) {
+                Some(disk) if !disk.is_faulted() && disk.condition().borrow().no_space.is_none() => Reply::Written,
                 _ => Reply::Refused,
             },
             Request::Clock { clock } => {
@@ -546,8 +546,8 @@ impl Server {
         let (mut told, mut probation) = (Condition::default(), Probation::default());
         loop {
             let now = conditions.borrow_and_update().clone();
-            if now.no_room.is_some() != told.no_room.is_some() {
-                let _ = self.events.send(MirrorEvent::DiskRoom { disk: id, lacks: now.no_room.clone() });
+            if now.no_space.is_some() != told.no_space.is_some() {
+                let _ = self.events.send(MirrorEvent::DiskSpace { disk: id, lacks: now.no_space.clone() });
             }
             if told.silent && !now.silent && !probation.delay().is_zero() {
                 tracing::warn!("{id} keeps dropping out, so it must respond for {:?} before it returns", probation.delay());
@@ -557,7 +557,7 @@ impl Server {
                     // Programs wait for the disk.
                     _ = views.wait_for(|view| !view.config.only_on(|disk| disk == id).is_empty()) => {}
                     _ = conditions.wait_for(|condition| condition.silent) => {
-                        told.no_room = now.no_room;
+                        told.no_space = now.no_space;
                         continue;
                     }
                     () = tokio::time::sleep(probation.delay()) => {}

@@ -131,7 +131,7 @@ async fn waiting_for_a_turn_blames_no_disk() {
     ended(writes).await;
 }
 
-/// The link has room as soon as the groups have arrived, although the disk does not write them.
+/// The link has space as soon as the groups have arrived, although the disk does not write them.
 #[tokio::test(start_paused = true)]
 async fn a_hanging_disk_takes_no_window() {
     let world = world().await;

@@ -23,7 +23,7 @@ async fn writes_continue_without_a_full_disk() {
     let a = world.at(1);
     let mut events = world.nodes[&1].1.events();
     a.submit(M, group(vec![write(1, 7)])).await.unwrap();
-    world.disks[&1].inject(Fault::NoRoom);
+    world.disks[&1].inject(Fault::NoSpace);
     let submit = |rounds: std::ops::Range<u64>| -> Vec<_> {
         let writes = |round| (0..120).map(|i| write(200 + i, round * 200 + u64::from(i))).collect();
         rounds.map(|round| a.submit(M, WriteGroup { writes: writes(round), fresh_data: round == 0 })).collect()
@@ -37,7 +37,7 @@ async fn writes_continue_without_a_full_disk() {
     let writes = submit(5..60);
     tokio::time::sleep(Duration::from_secs(20)).await;
     assert_eq!(world.health(1), DiskHealth::Good);
-    assert!(world.nodes[&1].1.status().disks[0].no_room.is_some());
+    assert!(world.nodes[&1].1.status().disks[0].no_space.is_some());
     assert_eq!(within(1, read(&a, 1)).await, 7, "reads continue");
     for write in writes {
         within(20, write).await.unwrap();
@@ -45,11 +45,11 @@ async fn writes_continue_without_a_full_disk() {
     assert_eq!(world.health(1), DiskHealth::Missing);
     world.disks[&1].clear_faults();
     tokio::time::sleep(Duration::from_secs(20)).await;
-    assert_eq!((world.nodes[&1].1.status().disks[0].no_room.clone(), world.health(1)), (None, DiskHealth::Good));
+    assert_eq!((world.nodes[&1].1.status().disks[0].no_space.clone(), world.health(1)), (None, DiskHealth::Good));
     world.in_sync().await;
     world.copies_agree().await;
     let told: Vec<bool> = std::iter::from_fn(|| events.try_recv().ok())
-        .filter_map(|e| if let MirrorEvent::DiskRoom { lacks, .. } = e { Some(lacks.is_some()) } else { None })
+        .filter_map(|e| if let MirrorEvent::DiskSpace { lacks, .. } = e { Some(lacks.is_some()) } else { None })
         .collect();
     assert_eq!((told.first(), told.last()), (Some(&true), Some(&false)));
 }
@@ -61,7 +61,7 @@ async fn reads_continue_when_all_disks_are_full() {
     let a = world.at(1);
     a.submit(M, group(vec![write(1, 7)])).await.unwrap();
     tokio::time::sleep(Duration::from_secs(10)).await;
-    world.disks.values().for_each(|disk| disk.inject(Fault::NoRoom));
+    world.disks.values().for_each(|disk| disk.inject(Fault::NoSpace));
     let fill = |round: u64| a.submit(M, group((0..120).map(|i| write(200 + i, round * 200 + u64::from(i))).collect()));
     let writes: Vec<_> = (0..60).map(fill).collect();
     tokio::time::sleep(Duration::from_secs(200)).await;
@@ -90,7 +90,7 @@ async fn a_flush_retries_writes_after_enospc() {
     let device = PatientDevice::new(Arc::new(disk.clone()), SILENCE_MAX);
     device.write(3, vec![block(1)]).await.unwrap();
     device.write(3, vec![block(2)]).await.unwrap();
-    disk.inject(Fault::FlushNoRoom);
+    disk.inject(Fault::FlushNoSpace);
     let late = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
         device.write(4, vec![block(3)]).await
@@ -127,7 +127,7 @@ async fn abandoned_flushes_hide_no_loss() {
     let disk = SimDisk::new(64, 1);
     let device = PatientDevice::new(Arc::new(Kernel(disk.clone())), SILENCE_MAX);
     device.write(3, vec![block(1)]).await.unwrap();
-    disk.inject(Fault::FlushNoRoom);
+    disk.inject(Fault::FlushNoSpace);
     assert!(tokio::time::timeout(Duration::from_micros(1), device.flush()).await.is_err());
     // The kernel's flush ends during this time.
     tokio::time::sleep(Duration::from_secs(1)).await;

@@ -71,7 +71,7 @@ pub struct Facts {
     /// The programs that the nodes' mounts refuse after a loss.
     pub barred: Vec<BarStatus>,
     /// The locations that are out of space: node, location, error.
-    pub no_room: Vec<(NodeId, String, String)>,
+    pub no_space: Vec<(NodeId, String, String)>,
     /// The stalls of all nodes.
     pub stalls: Vec<Problem>,
     /// The length of this node's longest stall.
@@ -619,7 +619,7 @@ mod tests {
             problems.into_iter().find(|p| p.code == "no_current_copy").map(|p| p.action).unwrap_or_default()
         };
         assert!(action(&config).ends_with("run 'pulsar node remove n1 --accept-loss' on another node"), "{}", action(&config));
-        let full = Facts { no_room: vec![(NodeId(1), "disk d1".into(), "full".into())], ..facts() };
+        let full = Facts { no_space: vec![(NodeId(1), "disk d1".into(), "full".into())], ..facts() };
         assert!(assess(&view(config.clone()), &full).problems.iter().all(|p| !p.action.contains("--accept-loss")));
         config.filesystems.values_mut().for_each(|fs| fs.copies = 1);
         assert!(action(&config).contains("run 'pulsar fs delete"), "{}", action(&config));
@@ -660,7 +660,7 @@ mod tests {
 
     #[test]
     fn full_disks_that_left_stop_nothing() {
-        let (mut config, facts) = (three(), Facts { no_room: vec![(NodeId(2), "disk d2".into(), "full".into())], ..facts() });
+        let (mut config, facts) = (three(), Facts { no_space: vec![(NodeId(2), "disk d2".into(), "full".into())], ..facts() });
         assert_eq!(assess(&view(config.clone()), &facts).worst(), Level::Bad);
         config.apply(&cluster::Command::DiskMissing { disk: cluster::DiskId(2) });
         let status = assess(&view(config), &facts);

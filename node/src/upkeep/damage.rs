@@ -177,7 +177,7 @@ fn tell(report: &MirrorEvent) -> Option<News> {
             (Kind::Lost, true, format!("the disks have refused to change {blocks} block(s): {why}"))
         }
         MirrorEvent::DiskFaulted { disk, why } => (Kind::DiskFault, true, format!("disk {disk} failed: {why}")),
-        MirrorEvent::DiskRoom { disk, lacks } => {
+        MirrorEvent::DiskSpace { disk, lacks } => {
             (Kind::Room, lacks.is_some(), room_text(&format!("disk {disk}"), lacks.as_deref()))
         }
         MirrorEvent::DiskSilent { disk, silent: true } => {

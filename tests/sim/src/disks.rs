@@ -40,7 +40,7 @@ impl Disks {
         if hangs {
             disk.freeze()
         } else {
-            disk.inject(Fault::NoRoom)
+            disk.inject(Fault::NoSpace)
         }
         let held_up = Arc::clone(&self.held_up);
         held_up.store(true, Ordering::Relaxed);

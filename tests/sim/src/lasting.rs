@@ -210,7 +210,7 @@ async fn begin(world: &mut World, fault: Fault, victim: usize) -> Result<(), Str
         Fault::SlowLinks => world.net.set_options(|options| options.bytes_per_s = 200_000),
         Fault::HungDisk => world.disk(victim).ok_or("no disk")?.disk.freeze(),
         Fault::SlowDisk => world.disk(victim).ok_or("no disk")?.disk.inject(SLOW),
-        Fault::FullDisk => world.disk(victim).ok_or("no disk")?.disk.inject(DiskFault::NoRoom),
+        Fault::FullDisk => world.disk(victim).ok_or("no disk")?.disk.inject(DiskFault::NoSpace),
         Fault::Drained | Fault::Restless => drop(world.order(Command::Pool(PoolCommand::Drain(Drainee::Node(id), true))).await?),
     }
     if fault == Fault::Restless {

@@ -150,7 +150,7 @@ fn print_state(dir: &Path, state: &TargetState) {
 
 fn explain(error: ReceiveError) -> Failure {
     Failure::new(match error {
-        ReceiveError::NoRoom { needed, free, may_fit_in_place } => {
+        ReceiveError::NoSpace { needed, free, may_fit_in_place } => {
             let remedy = match may_fit_in_place {
                 true => "Free some space, or use --in-place, which changes the copy while the stream arrives",
                 false => "Delete snapshots there, or add space; --in-place would not fit either",

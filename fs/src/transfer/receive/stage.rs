@@ -272,12 +272,12 @@ impl Target<'_> {
         self.store_run(&self.new_run(header, 1, Phase::Done)).map(drop)
     }
 
-    fn no_room(&mut self, header: &Header, needed: u64) -> ReceiveError {
+    fn no_space(&mut self, header: &Header, needed: u64) -> ReceiveError {
         let dropped = self.drop_run();
         let free = free_bytes(&self.own).ok().flatten().unwrap_or(0);
         let fits = self.step_bytes == 0 || header.bytes[0].saturating_add(header.bytes[1]) < free;
         let (needed, may_fit_in_place) = (needed.max(free + BLOCK_BYTES), fits && header.purpose == Purpose::Stage);
-        dropped.err().unwrap_or(ReceiveError::NoRoom { needed, free, may_fit_in_place })
+        dropped.err().unwrap_or(ReceiveError::NoSpace { needed, free, may_fit_in_place })
     }
 
     /// Reads a stream to its end, or continues one. The caller has checked that it fits the target.
@@ -293,7 +293,7 @@ impl Target<'_> {
             self.clear(RUN)?;
             self.use_spare();
             if needs_all && free_bytes(&self.own).map_err(cannot("open it"))?.is_some_and(|free| free < needed) {
-                return Err(self.no_room(header, needed));
+                return Err(self.no_space(header, needed));
             }
         }
         run.is_full = false;
@@ -304,7 +304,7 @@ impl Target<'_> {
         let Err(error) = staged else { return Ok(()) };
         if matches!(errno(&error), Some(Errno::NOSPC | Errno::DQUOT | Errno::FBIG)) {
             if is_staged {
-                return Err(self.no_room(header, needed.max(stream.bytes.saturating_add(run.needs))));
+                return Err(self.no_space(header, needed.max(stream.bytes.saturating_add(run.needs))));
             }
             self.state.run.iter_mut().for_each(|run| run.is_full = true);
             let _ = self.save();
@@ -489,7 +489,7 @@ impl Target<'_> {
     /// Decides that the stream that [`Target::take`] has read to its end takes effect. [`Target::last_step`] must follow.
     ///
     /// # Errors
-    /// `NoRoom` if the last step would lack space. The stream is then dropped.
+    /// `NoSpace` if the last step would lack space. The stream is then dropped.
     pub fn commit(&mut self) -> Result<()> {
         let Some(mut run) = self.state.run.clone().filter(|run| !run.has_arrived()) else { return Ok(()) };
         if run.header.purpose == Purpose::InPlace {
@@ -502,7 +502,9 @@ impl Target<'_> {
                 self.store_run(&Run { is_full: true, ..run })?;
                 return Err(cannot("reserve space for its last step")(Errno::NOSPC));
             }
-            return Err(self.no_room(&run.header, (run.logs.iter().sum::<u64>() + run.needs).saturating_add(run.header.bytes[0])));
+            return Err(
+                self.no_space(&run.header, (run.logs.iter().sum::<u64>() + run.needs).saturating_add(run.header.bytes[0]))
+            );
         }
         run.phase = if run.is_whole() { Phase::Placing } else { Phase::Taking };
         if run.version == 1 {

@@ -71,7 +71,7 @@ pub(super) fn writes_accepted(view: &View, lost: &[MirrorId], facts: &Facts) -> 
         let done = if view.recovered == Layer::None { "nothing" } else { layer_name(view.recovered) };
         return answer(Level::Warning, format!("in a moment: epoch {} is recovering (done so far: {done})", view.config.epoch.0));
     }
-    if let Some((node, what, _)) = facts.no_room.iter().find(|(_, what, _)| !super::problems::is_left_out(&view.config, what)) {
+    if let Some((node, what, _)) = facts.no_space.iter().find(|(_, what, _)| !super::problems::is_left_out(&view.config, what)) {
         let node = node_name(&view.config, *node);
         return answer(Level::Warning, format!("yes, but writes that need new space wait: {what} on node {node} has none"));
     }

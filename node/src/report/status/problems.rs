@@ -60,7 +60,7 @@ fn of_disks(config: &Config, facts: &Facts, add: Add<'_>) {
         let action = "check the device and its path in the configuration file, then restart pulsard there";
         add("disk_not_opened", Level::Warning, what, action.into());
     }
-    for (node, what, why) in &facts.no_room {
+    for (node, what, why) in &facts.no_space {
         let (level, effect, then) = match is_left_out(config, what) {
             true => (Level::Warning, "the cluster continues without it", "the disk then catches up by itself"),
             false => (Level::Bad, "writes to it wait", "the writes then continue by themselves"),
@@ -71,7 +71,7 @@ fn of_disks(config: &Config, facts: &Facts, add: Add<'_>) {
 }
 
 fn is_full(facts: &Facts, disk: DiskId) -> bool {
-    facts.no_room.iter().any(|(_, place, _)| *place == format!("disk {disk}"))
+    facts.no_space.iter().any(|(_, place, _)| *place == format!("disk {disk}"))
 }
 
 /// Whether a full place is a disk that no write waits for.
