@@ -260,8 +260,8 @@ impl Node {
         let disk = self.config().filesystems.contains_key(&fs).then(|| self.sld.disk(fs));
         let clock = async move {
             match step {
-                CutStep::Prepare(_) => disk?.prepare_cut().await.then_some(0),
-                CutStep::Hold(_, attempt) => disk?.hold_for_cut(attempt).await,
+                CutStep::Prepare(_) => disk?.prepare_snapshot().await.then_some(0),
+                CutStep::Hold(_, attempt) => disk?.hold_for_snapshot(attempt).await,
                 CutStep::CatchUp(_, revision) => disk?.catch_up(revision).await.then_some(0),
             }
         };

@@ -38,7 +38,7 @@ pub struct Parts {
     /// Stands between the shared disk and what it calls. The daemon passes `()`.
     pub between: Box<dyn Between>,
     /// The locks and the open files of the previous daemon's programs.
-    pub inherited: (sld::Bequest, Vec<ObjectId>),
+    pub inherited: (sld::SavedLocks, Vec<ObjectId>),
 }
 
 /// Wraps what the shared disk calls. The simulator watches and plants bugs there.

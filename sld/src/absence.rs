@@ -26,11 +26,11 @@ pub enum Planted {
     /// Only a change counts as a use.
     FreeReads,
     /// A snapshot costs the node nothing.
-    IgnoresCuts,
+    IgnoresSnapshots,
     /// A holder does not report the data that it has overwritten, so other nodes wake old blocks.
     HidesOverwrites,
     /// A search for leaks does not wait for early data.
-    UnbarredSearches,
+    SearchesWithoutLockout,
     /// The loss of a tenancy costs the node none of its changes.
     IgnoresEvictions,
 }

@@ -75,7 +75,8 @@ pub enum DiskError {
     /// The node was cut off, and the operation's tokens are gone. From a flush it means that unwritten data is lost.
     #[error("this node was cut off from the cluster; data that it had not yet written is lost")]
     Lost,
-    /// A cut is under way, or the snapshots have changed. The caller gets its operation back, and must prepare it again.
+    /// A snapshot point is under way, or the snapshots have changed. The caller gets its operation back, and must prepare it
+    /// again.
     #[error("the snapshots have changed")]
     Outdated(Box<Operation>),
     /// The daemon is stopping.
@@ -343,8 +344,8 @@ pub trait EarlyData: Send + Sync {
     /// The blocks, in the order of the data.
     fn extents(&self) -> &[Extent];
 
-    /// Whether a commit may point to the blocks. A cut, a revert or the node's departure ends that. The caller must ask under the
-    /// file's token, and after it has prepared the operation for the snapshots.
+    /// Whether a commit may point to the blocks. A snapshot point, a revert or the node's departure ends that. The caller must
+    /// ask under the file's token, and after it has prepared the operation for the snapshots.
     fn can_link(&self) -> bool;
 
     /// A commit has pointed to the blocks. The caller must still hold the file's token.
@@ -352,13 +353,13 @@ pub trait EarlyData: Send + Sync {
 }
 
 /// While this stands, no node has [`EarlyData`].
-pub trait EarlyBar: Send + Sync {
+pub trait EarlyLockout: Send + Sync {
     /// False after the node's departure.
     fn stands(&self) -> bool;
 }
 
-/// The bar of a disk that has no early data.
-impl EarlyBar for () {
+/// The lockout of a disk that has no early data.
+impl EarlyLockout for () {
     fn stands(&self) -> bool {
         true
     }
@@ -461,7 +462,7 @@ pub trait Disk: Any + Send + Sync {
         None
     }
 
-    /// Allocates up to `count` blocks of file data in a window. Returns `None` if there is no room for that.
+    /// Allocates up to `count` blocks of file data in a window. Returns `None` if there is no space for that.
     fn alloc_in_window(&self, _place: InWindow, _count: u32) -> BoxFuture<'_, Option<Extent>> {
         Box::pin(async move { None })
     }
@@ -477,14 +478,14 @@ pub trait Disk: Any + Send + Sync {
 
     /// Waits until all early data is linked or freed, and keeps new data out. Whoever judges data blocks by their tags needs that.
     /// Call this before `acquire`, never while holding tokens.
-    fn bar_early(&self) -> BoxFuture<'_, Result<Box<dyn EarlyBar>, DiskError>> {
-        Box::pin(async { Ok(Box::new(()) as Box<dyn EarlyBar>) })
+    fn lock_out_early_data(&self) -> BoxFuture<'_, Result<Box<dyn EarlyLockout>, DiskError>> {
+        Box::pin(async { Ok(Box::new(()) as Box<dyn EarlyLockout>) })
     }
 
-    /// Waits until there is room for more dirty data. Call this before `acquire`, never while holding tokens.
+    /// Waits until there is space for more dirty data. Call this before `acquire`, never while holding tokens.
     fn admit(&self) -> BoxFuture<'_, Result<(), DiskError>>;
 
-    /// Like `admit`, for data of one file. A file that other nodes watch gets little room, because they wait for all of it.
+    /// Like `admit`, for data of one file. A file that other nodes watch gets little space, because they wait for all of it.
     fn admit_to(&self, _object: ObjectId) -> BoxFuture<'_, Result<(), DiskError>> {
         self.admit()
     }
@@ -510,12 +511,12 @@ pub trait Disk: Any + Send + Sync {
         Arc::default()
     }
 
-    /// Waits until a cut that is under way has ended. The caller may hold tokens, because a cut needs none.
-    fn until_cut(&self) -> BoxFuture<'_, ()> {
+    /// Waits until a snapshot point that is under way has ended. The caller may hold tokens, because a snapshot point needs none.
+    fn until_snapshot_point(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
 
-    /// The parts of a run that this node has not written since the last cut, as far as it remembers.
+    /// The parts of a run that this node has not written since the last snapshot point, as far as it remembers.
     fn maybe_old(&self, blocks: Extent) -> Vec<Extent> {
         vec![blocks]
     }

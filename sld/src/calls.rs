@@ -37,7 +37,7 @@ pub enum Cause {
     Mirror(MirrorId),
     /// The end of this node's promise to stay out of some empty mirrors.
     Promise,
-    /// Room in the pool, which copies are vacating.
+    /// Space in the pool, which copies are vacating.
     Pool,
     /// The other nodes' answers to a notice.
     Notice,

@@ -13,12 +13,12 @@ pub mod testing;
 pub mod tokens;
 
 pub use api::{
-    After, Block, CommitMark, Content, Disk, DiskError, EarlyBar, EarlyData, Extent, FlushTarget, InWindow, Mode, ObjectId,
+    After, Block, CommitMark, Content, Disk, DiskError, EarlyData, EarlyLockout, Extent, FlushTarget, InWindow, Mode, ObjectId,
     Operation, Purpose, RUN_MAX, RUN_MIN, TokenSet, Upcalls, Usage, Use, Want, Write, WriteClass, WriteId, ZEROS,
 };
 pub use mirror::{BlockRead, Kind, Newer, Tag, Version};
 pub use shell::meters;
 pub use shell::{
-    Bequest, Claim, Forfeit, Grant, Heed, LockUse, Locks, LostLocks, Notices, Options, Promise, PulsarDisk, Recall, ReleaseError,
-    Return, Sld, Status, Witnesses,
+    Claim, Forfeit, Grant, Heed, LockUse, Locks, LostLocks, Notices, Options, Promise, PulsarDisk, Recall, ReleaseError, Return,
+    SavedLocks, Sld, Status, Witnesses,
 };

@@ -10,7 +10,7 @@
 //! Excludes: other nodes, the order of writes, the cost of anything.
 
 use crate::api::{
-    After, Block, CommitMark, Content, Disk, DiskError, EarlyBar, EarlyData, Extent, FlushTarget, Mode, ObjectId, Operation,
+    After, Block, CommitMark, Content, Disk, DiskError, EarlyData, EarlyLockout, Extent, FlushTarget, Mode, ObjectId, Operation,
     TokenSet, Upcalls, Usage, Use, Want, Write, WriteId, ZEROS,
 };
 use crate::blocks::allocator::{Allocator, Outcome, floor_of, has_floor};
@@ -453,8 +453,8 @@ impl Disk for MemoryDisk {
         Box::pin(self.send(near, tag, data))
     }
 
-    fn bar_early(&self) -> BoxFuture<'_, Result<Box<dyn EarlyBar>, DiskError>> {
-        Box::pin(self.bar())
+    fn lock_out_early_data(&self) -> BoxFuture<'_, Result<Box<dyn EarlyLockout>, DiskError>> {
+        Box::pin(self.lockout())
     }
 
     fn admit(&self) -> BoxFuture<'_, Result<(), DiskError>> {

@@ -21,7 +21,7 @@ use node::failure::{Context, Outcome, bail};
 use node::report::events::Kind;
 use node::{Node, Parts, Upkeep};
 use services::Services;
-use sld::{Bequest, ObjectId};
+use sld::{ObjectId, SavedLocks};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -135,7 +135,7 @@ async fn start_node(
     commit: &'static str,
     running: &Running,
     opened: Opened,
-    inherited: (Bequest, Vec<ObjectId>),
+    inherited: (SavedLocks, Vec<ObjectId>),
     held: &[Held],
 ) -> Outcome<Arc<Node>> {
     let cluster = Arc::downgrade(&running.cluster);

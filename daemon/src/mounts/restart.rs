@@ -25,7 +25,7 @@ use node::failure::{Context, Failure, Outcome, bail};
 use serde::{Deserialize, Serialize};
 use services::Restarting;
 use services::shell::Paused as PausedClients;
-use sld::Bequest;
+use sld::SavedLocks;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
@@ -55,7 +55,7 @@ pub fn can_inherit(version: u8) -> bool {
 
 #[derive(Serialize, Deserialize)]
 struct Saved<Mount> {
-    locks: Bequest,
+    locks: SavedLocks,
     /// By the name of the file system.
     opens: BTreeMap<String, Opens>,
     mounts: Vec<(Remembered, Mount)>,
@@ -88,7 +88,7 @@ pub(crate) struct Handover {
 /// The locks, open files and mounts of the previous daemon.
 #[derive(Default)]
 pub(crate) struct Inherited {
-    pub locks: Bequest,
+    pub locks: SavedLocks,
     pub opens: BTreeMap<String, Opens>,
     pub mounts: Vec<Handed>,
     /// The listeners and clients of stores.
@@ -264,7 +264,7 @@ impl Commands {
         self.node.write_back().await;
         self.node.announce(Notice::Restarting(cluster.local())).await;
         cluster.view().wait_for(|view| view.recovered == Layer::Fs).await.context(what)?;
-        let (mut saved, mut fds) = (Saved { locks: self.node.locks().0.bequeath(), opens, mounts: Vec::new() }, Named::new());
+        let (mut saved, mut fds) = (Saved { locks: self.node.locks().0.save_locks(), opens, mounts: Vec::new() }, Named::new());
         let (has_holders, mut all_paused) = (passing.iter().all(|mount| mount.holder.is_some()), Vec::new());
         let mut requests = Vec::new();
         for (number, Passing { mounted, paused, holder }) in passing.into_iter().enumerate() {

@@ -24,7 +24,7 @@ impl<'a> Source<'a> {
         let Source { fs, snapshot: Some(name) } = self else { return Ok(None) };
         let opened = node.filesystem(fs).await?.1;
         // Another node may have taken the snapshot just now.
-        opened.disk().until_cut().await;
+        opened.disk().until_snapshot_point().await;
         let unknown =
             || Failure::new(format!("{fs} has no snapshot named {name:?}; 'pulsar snapshot list {fs}' shows the names"));
         opened.disk().snapshots().named(name).map(|snapshot| Some(snapshot.number)).ok_or_else(unknown)

@@ -313,7 +313,7 @@ impl<'a> Transaction<'a> {
                 Err(FsError::Disk(DiskError::Outdated(original))) => op = *original,
                 committed => return committed.map(|()| self.allocated.clear()),
             }
-            self.disk.until_cut().await;
+            self.disk.until_snapshot_point().await;
         }
         Ok(())
     }

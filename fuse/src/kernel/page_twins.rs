@@ -77,10 +77,10 @@ struct Pages {
 
 impl Twins {
     pub(crate) fn new() -> Self {
-        Self::with_room(PAGES_MAX)
+        Self::with_space(PAGES_MAX)
     }
 
-    fn with_room(max: usize) -> Self {
+    fn with_space(max: usize) -> Self {
         let pages = Pages { pages: LruCache::unbounded(), of: HashMap::new(), max };
         Twins { pages: Mutex::new(pages), events: AtomicU64::new(0), used: AtomicBool::new(false) }
     }
@@ -283,7 +283,7 @@ mod tests {
 
     #[test]
     fn twins_last_while_mappings_are_possible() {
-        let twins = Twins::with_room(3);
+        let twins = Twins::with_space(3);
         read(&twins, 7, 2 * PAGE, 2 * PAGE, 1, &page(1));
         assert_eq!(twins.of(7, PAGE, 3 * PAGE), [None, twin(1), twin(0)]);
         read(&twins, 8, 0, 2 * PAGE, 1, &[page(2), page(3)].concat());

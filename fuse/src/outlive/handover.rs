@@ -6,7 +6,7 @@
 //!    If the old process could not list those, the new one calls [`requeue`], which needs Linux 6.9.
 //! 3. It reads the mount's `remains` as after a crash, and serves the requests that have waited.
 //!
-//! Excludes: how descriptors and the farewell travel (the daemon), and the locks themselves (`sld::Bequest`).
+//! Excludes: how descriptors and the farewell travel (the daemon), and the locks themselves (`sld::SavedLocks`).
 
 use super::ledger::Ledger;
 use crate::kernel::cached::saved::Removed;

@@ -8,15 +8,15 @@ use cluster::{Incarnation, NodeId};
 use node::Node;
 use node::failure::{Context, Outcome};
 use sld::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
-use sld::{Bequest, ObjectId};
+use sld::{ObjectId, SavedLocks};
 use std::future::pending;
 
 pub(crate) const SEATS: ObjectId = ObjectId::Task(u32::MAX - 2, 0);
 const CATALOG: ObjectId = ObjectId::Task(u32::MAX - 2, 1);
 
 /// Whether the previous daemon has left locks of this layer.
-pub fn has_seats(bequest: &Bequest) -> bool {
-    bequest.objects().any(|object| [SEATS, CATALOG].contains(&object))
+pub fn has_seats(saved_locks: &SavedLocks) -> bool {
+    saved_locks.objects().any(|object| [SEATS, CATALOG].contains(&object))
 }
 
 /// This node's incarnation, if it is a member.

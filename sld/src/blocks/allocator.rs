@@ -214,10 +214,10 @@ pub struct Allocator {
     /// ones (`HOMES_MAX`).
     homes: Vec<MirrorId>,
     /// Counts the turns of each use.
-    turns: [u32; 2],
+    rotations: [u32; 2],
     /// The home that was next in line for a directory, but where this node has no region for structures.
     unready: Option<MirrorId>,
-    /// How often the mirror of an inode has had no room beside it.
+    /// How often the mirror of an inode has had no space beside it.
     misses: u32,
     next_load: u64,
 }
@@ -328,10 +328,10 @@ impl Allocator {
     /// Chooses homes evenly, but not strictly round-robin. Programs that create directories in groups would otherwise
     /// put the same one of each group into the same mirror.
     fn next_home(&mut self, use_: Use) -> Option<MirrorId> {
-        let turn = &mut self.turns[use_ as usize];
-        *turn = turn.wrapping_add(1);
+        let rotation = &mut self.rotations[use_ as usize];
+        *rotation = rotation.wrapping_add(1);
         // Multiples of the golden ratio, modulo 1, are spread evenly.
-        let place = turn.wrapping_mul(0x9e37_79b9);
+        let place = rotation.wrapping_mul(0x9e37_79b9);
         let homes = self.homes_for(use_);
         homes.get(((u64::from(place) * homes.len().min(HOMES_MAX) as u64) >> 32) as usize).copied()
     }

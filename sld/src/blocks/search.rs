@@ -9,8 +9,8 @@
 //!
 //! Invariants:
 //! - The search ends without space only if the fresh count shows no block that it has not proved unusable, the pool expects
-//!   no room, and the mirrors have stayed the same for the whole round. The other nodes have freed their removed files before that
-//!   round, unless the recalls rest (`recalls`).
+//!   no space, and the mirrors have stayed the same for the whole round. The other nodes have freed their removed files before
+//!   that round, unless the recalls rest (`recalls`).
 //! - The pool does not grow while a mirror is late, because the new mirrors would use the same disks.
 //! - A wish takes no region from another node, and never waits for a change.
 //!
@@ -22,7 +22,7 @@ use cluster::{Revision, VecMap};
 
 /// For wishes, a file system takes mirrors from the pool until it has this many free blocks: 8 GiB.
 const SPARE_MAX: u64 = 2 << 20;
-/// It never takes more than one part in this many of the pool's room.
+/// It never takes more than one part in this many of the pool's space.
 const SPARE_SHARE: u64 = 8;
 
 /// The reason for a search.
@@ -51,8 +51,8 @@ impl Goal {
 pub enum Next {
     /// Wait for the node's lease.
     AwaitCluster,
-    /// Wait until no other search of this node has the turn.
-    AwaitTurn,
+    /// Wait until no other search of this node has the lock.
+    AwaitLock,
     /// Wait for the end of this node's promise.
     AwaitPromise,
     /// Wait until copies have vacated more space.
@@ -82,9 +82,9 @@ pub enum Next {
 }
 
 impl Next {
-    /// Whether the search has the turn when this step ends. The other steps can take long, and others may find space meanwhile.
-    pub fn has_turn(self) -> bool {
-        matches!(self, Next::AwaitTurn | Next::Lease | Next::Grow | Next::Share | Next::Steal | Next::Count | Next::EnterSuspects)
+    /// Whether the search has the lock when this step ends. The other steps can take long, and others may find space meanwhile.
+    pub fn has_lock(self) -> bool {
+        matches!(self, Next::AwaitLock | Next::Lease | Next::Grow | Next::Share | Next::Steal | Next::Count | Next::EnterSuspects)
     }
 }
 
@@ -117,8 +117,8 @@ pub struct Situation {
     /// The number of blocks that the file system can take from the pool.
     pub free_space: u64,
     /// The same, once copies have vacated their areas.
-    pub room_soon: u64,
-    /// An extension should wait for the clearing.
+    pub space_soon: u64,
+    /// An extension should wait for the zeroing.
     pub is_early: bool,
     /// Some frees of this node are not durable yet.
     pub has_leaving: bool,
@@ -139,7 +139,7 @@ pub struct Search {
     last: Option<Next>,
     /// The allocator's revision at the start of this round, and whether some mirrors were suspect then.
     began: (Revision, bool),
-    /// The pool's room when this round asked for mirrors. The round asks again only if there is more.
+    /// The pool's space when this round asked for mirrors. The round asks again only if there is more.
     asked_at: u64,
     has_flushed: bool,
     has_grown: bool,
@@ -161,11 +161,11 @@ impl Search {
     pub fn next(&mut self, found: Found, now: Situation) -> Next {
         self.has_recalled |= (self.last, found) == (Some(Next::AwaitFrees), Found::Nothing);
         let next = if self.goal == Goal::Wish { self.for_wish(found, now) } else { self.for_need(found, now) };
-        let expects_room = now.is_early || now.room_soon > now.free_space;
+        let expects_space = now.is_early || now.space_soon > now.free_space;
         self.obstacle = match found {
             _ if next == Next::AwaitPool => Some(Cause::Pool),
             Found::Late(cause) => Some(cause),
-            Found::Nothing => self.obstacle.filter(|cause| *cause != Cause::Pool || expects_room),
+            Found::Nothing => self.obstacle.filter(|cause| *cause != Cause::Pool || expects_space),
             Found::Something | Found::Scraps(_) | Found::Unsure => None,
         };
         match next {
@@ -180,14 +180,14 @@ impl Search {
 
     fn for_need(&self, found: Found, now: Situation) -> Next {
         let can_grow = now.free_space > self.asked_at;
-        match (self.last.filter(|last| last.has_turn()), found) {
+        match (self.last.filter(|last| last.has_lock()), found) {
             _ if now.is_cut_off => Next::AwaitCluster,
             _ if now.is_withholding => Next::AwaitPromise,
-            (None, _) => Next::AwaitTurn,
+            (None, _) => Next::AwaitLock,
             (Some(Next::Count), _) if now.has_away => Next::OutOfReach,
             (Some(Next::Count), Found::Nothing) if !can_grow && !self.is_outdated(now) => self.last_resort(now),
             (Some(Next::Count), _) => Next::Pause,
-            (Some(Next::AwaitTurn | Next::Share | Next::EnterSuspects), _) | (_, Found::Something) => Next::Lease,
+            (Some(Next::AwaitLock | Next::Share | Next::EnterSuspects), _) | (_, Found::Something) => Next::Lease,
             (Some(Next::Lease | Next::Steal), Found::Nothing) if now.has_leaving && !self.has_flushed => Next::FlushFrees,
             (Some(Next::Lease | Next::Steal), Found::Nothing) if can_grow => self.grow(now),
             (Some(Next::Lease | Next::Grow), _) if now.has_other_use => Next::Share,
@@ -213,7 +213,7 @@ impl Search {
     fn last_resort(&self, now: Situation) -> Next {
         let has_seen_all = !now.has_suspects || self.is_in_suspects;
         match self.goal {
-            _ if now.room_soon > now.free_space => Next::AwaitPool,
+            _ if now.space_soon > now.free_space => Next::AwaitPool,
             _ if has_seen_all && now.may_recall && !self.has_recalled => Next::AwaitFrees,
             _ if has_seen_all => Next::Full,
             Goal::Repair => Next::EnterSuspects,
@@ -225,8 +225,8 @@ impl Search {
         let may_grow = !self.has_grown && self.grow(now) == Next::Grow;
         match (self.last, found) {
             _ if now.is_cut_off || now.has_away || now.has_suspects => Next::Full,
-            (None, _) => Next::AwaitTurn,
-            (Some(Next::AwaitTurn), _) | (Some(Next::Grow), Found::Something) => Next::Lease,
+            (None, _) => Next::AwaitLock,
+            (Some(Next::AwaitLock), _) | (Some(Next::Grow), Found::Something) => Next::Lease,
             (_, Found::Scraps(free)) if may_grow && free < SPARE_MAX.min(now.free_space / SPARE_SHARE) => Next::Grow,
             _ => Next::Full,
         }
@@ -281,34 +281,34 @@ mod tests {
         (0..count).map(|_| search.next(found, now)).collect()
     }
 
-    fn with_room() -> Situation {
-        Situation { free_space: 800, room_soon: 800, ..Situation::default() }
+    fn with_space() -> Situation {
+        Situation { free_space: 800, space_soon: 800, ..Situation::default() }
     }
 
     #[test]
     fn a_fresh_count_precedes_the_end() {
-        let steps = steps(Found::Nothing, Situation { has_leaving: true, ..with_room() }, 9);
-        assert_eq!(steps, [AwaitTurn, Lease, FlushFrees, AwaitTurn, Lease, Grow, Steal, Count, Full]);
+        let steps = steps(Found::Nothing, Situation { has_leaving: true, ..with_space() }, 9);
+        assert_eq!(steps, [AwaitLock, Lease, FlushFrees, AwaitLock, Lease, Grow, Steal, Count, Full]);
     }
 
     #[test]
     fn a_whole_round_follows_the_recall() {
         let steps = steps(Found::Nothing, Situation { may_recall: true, ..Situation::default() }, 10);
-        assert_eq!(steps, [AwaitTurn, Lease, Steal, Count, AwaitFrees, AwaitTurn, Lease, Steal, Count, Full]);
+        assert_eq!(steps, [AwaitLock, Lease, Steal, Count, AwaitFrees, AwaitLock, Lease, Steal, Count, Full]);
     }
 
     #[test]
     fn an_absent_mirror_stops_no_growth() {
-        let now = Situation { has_away: true, ..with_room() };
-        assert_eq!(steps(Found::Nothing, now, 6), [AwaitTurn, Lease, Grow, Steal, Count, OutOfReach]);
+        let now = Situation { has_away: true, ..with_space() };
+        assert_eq!(steps(Found::Nothing, now, 6), [AwaitLock, Lease, Grow, Steal, Count, OutOfReach]);
         let stuck = Found::Late(Cause::Token(crate::ObjectId::Region(1, 0)));
-        assert_eq!(steps(stuck, now, 4), [AwaitTurn, Lease, Steal, Grow]);
+        assert_eq!(steps(stuck, now, 4), [AwaitLock, Lease, Steal, Grow]);
     }
 
     #[test]
     fn silence_never_means_full() {
         for found in [Found::Unsure, Found::Late(Cause::Mirror(MirrorId(1)))] {
-            assert_eq!(steps(found, with_room(), 6), [AwaitTurn, Lease, Steal, Pause, AwaitTurn, Lease]);
+            assert_eq!(steps(found, with_space(), 6), [AwaitLock, Lease, Steal, Pause, AwaitLock, Lease]);
         }
     }
 
@@ -319,9 +319,9 @@ mod tests {
             let scraps = Found::Scraps(free);
             [Found::Nothing, Found::Nothing, scraps, Found::Something, scraps].map(|found| search.next(found, now))
         };
-        assert_eq!(steps(99, with_room()), [AwaitTurn, Lease, Grow, Lease, Full]);
-        assert_eq!(steps(100, with_room())[2], Full);
-        assert_eq!(steps(99, Situation { is_early: true, ..with_room() })[2], Full);
+        assert_eq!(steps(99, with_space()), [AwaitLock, Lease, Grow, Lease, Full]);
+        assert_eq!(steps(100, with_space())[2], Full);
+        assert_eq!(steps(99, Situation { is_early: true, ..with_space() })[2], Full);
     }
 
     #[test]

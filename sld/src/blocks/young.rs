@@ -1,4 +1,5 @@
-//! Remembers the blocks that this node has written since the last cut. No snapshot sees them, so a commit need not ask their age.
+//! Remembers the blocks that this node has written since the last snapshot point. No snapshot sees them, so a commit need not ask
+//! their age.
 //!
 //! A block only gets younger. So this knowledge needs no token, and forgetting it only costs requests.
 

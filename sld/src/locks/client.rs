@@ -124,7 +124,7 @@ impl LockClient {
     }
 
     /// All locks of this node.
-    pub fn bequeath(&self) -> Vec<(LockTarget, HeldLock<LockOwner>)> {
+    pub fn save_locks(&self) -> Vec<(LockTarget, HeldLock<LockOwner>)> {
         self.shown().iter().flat_map(|(target, table)| table.held().iter().map(|lock| (*target, lock.clone()))).collect()
     }
 
@@ -171,7 +171,7 @@ impl LockClient {
         }
     }
 
-    /// Handles the end of a session with a master, or a master that had no room. Messages in flight may be lost.
+    /// Handles the end of a session with a master, or a master that had no space. Messages in flight may be lost.
     pub fn session_ended(&mut self, node: NodeId, master_of: MasterOf<'_>, out: &mut Vec<LockOutput>) {
         if self.members.contains(&node) {
             self.repeat_to(node, master_of, out);

@@ -3,9 +3,9 @@
 //!
 //! Invariants:
 //! - These messages are passed to the master again in arrival order, before any later one.
-//! - If there is no room for a request, its sender must resend everything once the master can act on it. Until the sender
+//! - If there is no space for a request, its sender must resend everything once the master can act on it. Until the sender
 //!   starts to do so, its other requests are dropped.
-//! - There is always room for re-assertions, because no epoch recovers without them.
+//! - There is always space for re-assertions, because no epoch recovers without them.
 
 use super::master::{Early, LockMaster, LockSends};
 use super::message::LockMessage;
@@ -22,7 +22,7 @@ pub struct Deferred {
 }
 
 impl Deferred {
-    /// Creates a queue with room for `max` requests.
+    /// Creates a queue with space for `max` requests.
     pub fn new(max: usize) -> Self {
         Deferred { messages: Vec::new(), max, dropped: VecMap::new() }
     }

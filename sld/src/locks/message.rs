@@ -188,7 +188,7 @@ pub enum LockMessage {
         /// The request's ticket.
         ticket: u64,
     },
-    /// Master to client: there was no room for requests that arrived before the epoch had recovered. The client must
+    /// Master to client: there was no space for requests that arrived before the epoch had recovered. The client must
     /// resend everything.
     Again {
         /// The master's epoch.

@@ -38,7 +38,7 @@ mod tests {
         clients: VecMap<NodeId, LockClient>,
         masters: VecMap<NodeId, LockMaster>,
         deferred: VecMap<NodeId, Deferred>,
-        /// Number of times that a master had no room for early messages.
+        /// Number of times that a master had no space for early messages.
         dropped: u64,
         wire: VecMap<(NodeId, NodeId), VecDeque<LockMessage>>,
         /// Requests without an answer: (node, ticket), and the owner.
@@ -62,11 +62,11 @@ mod tests {
 
     impl World {
         fn new(seed: u64) -> World {
-            Self::with_room(seed, usize::MAX)
+            Self::with_space(seed, usize::MAX)
         }
 
         /// `free_space` is the number of early requests that each master can keep.
-        fn with_room(seed: u64, free_space: usize) -> World {
+        fn with_space(seed: u64, free_space: usize) -> World {
             let mut w = World {
                 random: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
                 epoch: 0,
@@ -409,7 +409,7 @@ mod tests {
     fn dropped_lock_requests_are_repeated() {
         let mut dropped = 0;
         for seed in 1..=300 {
-            let mut w = World::with_room(seed, 1);
+            let mut w = World::with_space(seed, 1);
             for round in 0..12 {
                 for _ in 0..50 {
                     w.step();

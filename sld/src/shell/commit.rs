@@ -14,8 +14,8 @@ use std::sync::Arc;
 const PORTION_BYTES: usize = 1 << 20;
 /// Maximum number of dirty bytes of a file that other nodes watch.
 const WATCHED_BYTES: usize = 8 << 20;
-/// A version of this level ends its object's turn. Renames between mirrors add levels far faster than a flush removes them.
-const TURN_DEPTH_MAX: u64 = 5;
+/// A version of this level ends its object's time slice. Renames between mirrors add levels far faster than a flush removes them.
+const TIME_SLICE_DEPTH_MAX: u64 = 5;
 
 fn extent(write: &Write) -> Extent {
     Extent { start: write.block, len: write.len }
@@ -31,8 +31,8 @@ impl State {
     /// Tells cache, losses and allocator about a write that the write-behind is about to get.
     fn prepare(&mut self, write: &Write) {
         self.cache.written(extent(write));
-        if !self.gate.snapshots.all.is_empty() && write.content != Content::Free {
-            self.gate.young.add(extent(write));
+        if !self.commit_barrier.snapshots.all.is_empty() && write.content != Content::Free {
+            self.commit_barrier.young.add(extent(write));
         }
         for block in write.blocks() {
             if !self.losses.is_empty() && self.allocator.is_pending(block) && self.wb.newest(block).is_none() {
@@ -49,12 +49,12 @@ impl DiskShared {
             if self.node.is_stopped() {
                 return Err(DiskError::Shutdown);
             }
-            let room = self.room.notified();
-            tokio::pin!(room);
-            room.as_mut().enable();
+            let cache_space = self.cache_space.notified();
+            tokio::pin!(cache_space);
+            cache_space.as_mut().enable();
             {
                 let mut state = self.state.lock();
-                let max = state.gate.narrowing.limit(self.node.options.dirty_bytes, self.node.cluster.now());
+                let max = state.commit_barrier.narrowing.limit(self.node.options.dirty_bytes, self.node.cluster.now());
                 let is_full = |file: &ObjectId| {
                     state.wb.bytes_of(*file) >= WATCHED_BYTES && state.handovers.is_watched(*file, self.node.cluster.now())
                 };
@@ -65,7 +65,7 @@ impl DiskShared {
                 }
             }
             self.kick.notify_one();
-            waiting_for(Cause::Writes, room).await;
+            waiting_for(Cause::Writes, cache_space).await;
         }
     }
 
@@ -100,7 +100,7 @@ impl DiskShared {
                 return Err(DiskError::Lost);
             }
             state.incarnation = incarnation;
-            if !state.gate.passes(operation.revision) {
+            if !state.commit_barrier.passes(operation.revision) {
                 return Err(DiskError::Outdated(Box::new(operation)));
             }
             if let Some(block) = operation.writes.iter().find_map(|write| state.foreign_block(write)) {
@@ -119,7 +119,7 @@ impl DiskShared {
             if let Some(upcalls) = self.upcalls.get() {
                 upcalls.committed(&changed, CommitMark(state.wb.last_id().0), call);
             }
-            wanted.retain(|object| state.wb.depth_of(*object) >= TURN_DEPTH_MAX);
+            wanted.retain(|object| state.wb.depth_of(*object) >= TIME_SLICE_DEPTH_MAX);
             self.tell_unsaved(state, &changed, true);
             self.tell_unsaved(state, &settled.saved, false);
             extents.iter().flat_map(|extent| extent.blocks()).for_each(|block| state.allocator.wrote(block, &mut outcome));
@@ -127,7 +127,7 @@ impl DiskShared {
             // so it is enough.
             let (max, unwanted) = (self.node.options.dirty_bytes, state.wb.unwanted_bytes());
             let (is_due, added) = (unwanted > max / 4, state.wb.dirty_bytes().saturating_sub(before));
-            state.gate.narrowing.add(added);
+            state.commit_barrier.narrowing.add(added);
             if is_due {
                 let portion = (4 * added).max(PORTION_BYTES);
                 state.wb.want_old(Instant(0), 0, (max / 8).max(unwanted.saturating_sub(portion)));
@@ -140,7 +140,7 @@ impl DiskShared {
         if let Some(object) = stamped {
             self.node.look(|t| t.holder.stamp(object, generation));
         }
-        wanted.into_iter().for_each(|object| self.node.look(|t| t.holder.end_turn(object)));
+        wanted.into_iter().for_each(|object| self.node.look(|t| t.holder.end_time_slice(object)));
         if kick {
             self.kick.notify_one();
         }

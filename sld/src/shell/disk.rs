@@ -7,7 +7,7 @@ use super::handover::Handovers;
 use super::losses::Losses;
 use super::node::Node;
 use super::recall::Recaller;
-use super::snapshot_point::Gate;
+use super::snapshot_point::CommitBarrier;
 use crate::api::{Block, Content, ObjectId, Purpose, Upcalls, Usage, Use, ZEROS};
 use crate::blocks::allocator::{Allocator, Outcome, Question, RegionId};
 use crate::blocks::cache::Cache;
@@ -78,7 +78,7 @@ pub(super) struct State {
     /// Until this time, the node sends no early data.
     pub(super) early_from: cluster::Instant,
     pub(super) handovers: Handovers,
-    pub(super) gate: Gate,
+    pub(super) commit_barrier: CommitBarrier,
 }
 
 /// The state of a disk that all its clones share.
@@ -89,8 +89,8 @@ pub(super) struct DiskShared {
     pub(super) upcalls: OnceLock<Arc<dyn Upcalls>>,
     /// Wakes the driver.
     pub(super) kick: Notify,
-    /// Signalled when there are fewer dirty bytes, and when the gate changes.
-    pub(super) room: Notify,
+    /// Signalled when there are fewer dirty bytes, and when the commit barrier changes.
+    pub(super) cache_space: Notify,
     /// Held by the caller that asks for regions, so that only one does so at a time.
     pub(super) leasing: tokio::sync::Mutex<()>,
     /// The configuration that a search has seen last, with the facts that follow from it alone.
@@ -141,11 +141,11 @@ impl DiskShared {
                 streams_from: cluster::Instant(0),
                 early_from: cluster::Instant(0),
                 handovers: Handovers::default(),
-                gate: Gate::default(),
+                commit_barrier: CommitBarrier::default(),
             }),
             upcalls: OnceLock::new(),
             kick: Notify::new(),
-            room: Notify::new(),
+            cache_space: Notify::new(),
             leasing: tokio::sync::Mutex::new(()),
             planned: Mutex::new(None),
             recaller: Recaller::default(),
@@ -229,7 +229,7 @@ impl DiskShared {
         state.leases.clear();
         state.cache.clear();
         drop(state);
-        self.room.notify_waiters();
+        self.cache_space.notify_waiters();
     }
 }
 

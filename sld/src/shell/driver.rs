@@ -101,7 +101,7 @@ impl DiskShared {
                 state.vetting.answered(mirror, ticket, &refused);
                 state.wb.refuse(ticket, &refused);
                 if !refused.is_empty() {
-                    state.gate.young = Young::default();
+                    state.commit_barrier.young = Young::default();
                 }
                 return;
             }
@@ -143,7 +143,7 @@ impl DiskShared {
         for wake in wakes {
             let _ = wake.send(());
         }
-        self.room.notify_waiters();
+        self.cache_space.notify_waiters();
     }
 
     /// Tells the file system which of these objects are now in the given state. The lock keeps these calls in order.

@@ -4,9 +4,10 @@
 //! leaks: each writer holds it shared until its blocks are linked or freed, and a search takes it exclusively.
 //!
 //! Invariants:
-//! - Early data bypasses the write-behind and the cache. So no flush, no cut and no return waits for it, and its loss is none.
+//! - Early data bypasses the write-behind and the cache. So no flush, no snapshot point and no return waits for it, and its loss
+//!   is none.
 //! - Only its writer changes an early block while that writer has the token. Without the token it neither links nor frees one.
-//! - Early data from before a cut is never linked. Its counter would say that the snapshot sees it.
+//! - Early data from before a snapshot point is never linked. Its counter would say that the snapshot sees it.
 //!
 //! Excludes: which writes go early, and the link itself (`fs`).
 
@@ -14,7 +15,7 @@ use super::disk::{DiskShared, PulsarDisk, State};
 use super::lease::PATIENCE;
 use super::placing::REST;
 use crate::absence::Planted;
-use crate::api::{Disk, DiskError, EarlyBar, EarlyData, Extent, Mode, ObjectId, RUN_MAX, TokenSet, Use};
+use crate::api::{Disk, DiskError, EarlyData, EarlyLockout, Extent, Mode, ObjectId, RUN_MAX, TokenSet, Use};
 use crate::blocks::allocator::Outcome;
 use crate::blocks::search::Goal;
 use crate::calls::{self, Cause, waiting_for};
@@ -33,7 +34,7 @@ const TOKEN_WAIT: Duration = Duration::from_millis(250);
 /// It waits this long in all, so that a stream can still get its region. An overwrite needs no block, and must not wait for the pool.
 const BLOCKS_WAIT: Duration = PATIENCE.saturating_mul(2);
 /// Early data needs this many free blocks: 8 MiB. An overwrite has two sets of blocks for a moment, and must not cause an `ENOSPC`.
-const ROOM_MIN: u64 = 8 * RUN_MAX as u64;
+const SPACE_MIN: u64 = 8 * RUN_MAX as u64;
 
 /// One use of the token.
 struct Tenure {
@@ -68,7 +69,7 @@ impl Tenure {
     }
 }
 
-impl EarlyBar for Tenure {
+impl EarlyLockout for Tenure {
     fn stands(&self) -> bool {
         self.lasts(&self.disk.state.lock())
     }
@@ -77,7 +78,7 @@ impl EarlyBar for Tenure {
 struct Sent {
     tenure: Arc<Tenure>,
     extents: Vec<Extent>,
-    /// The newest cut, and the number of reverts, before the first block has left.
+    /// The newest snapshot point, and the number of reverts, before the first block has left.
     since: (SnapshotPoint, u64),
     is_linked: AtomicBool,
 }
@@ -89,7 +90,7 @@ impl EarlyData for Sent {
 
     fn can_link(&self) -> bool {
         let state = self.tenure.disk.state.lock();
-        self.tenure.lasts(&state) && self.since == (state.gate.snapshots.made, state.revert_count)
+        self.tenure.lasts(&state) && self.since == (state.commit_barrier.snapshots.made, state.revert_count)
     }
 
     fn linked(&self) {
@@ -128,8 +129,8 @@ impl PulsarDisk {
         }
     }
 
-    pub(super) async fn bar(&self) -> Result<Box<dyn EarlyBar>, DiskError> {
-        let is_planted = self.shared.node.options.planted == Some(Planted::UnbarredSearches);
+    pub(super) async fn lockout(&self) -> Result<Box<dyn EarlyLockout>, DiskError> {
+        let is_planted = self.shared.node.options.planted == Some(Planted::SearchesWithoutLockout);
         Ok(Box::new(self.tenure(if is_planted { Mode::Shared } else { Mode::Exclusive }).await?))
     }
 
@@ -161,13 +162,13 @@ impl PulsarDisk {
     /// Takes the token, and then the blocks. Returns `None` if either is hard to get.
     async fn allocate(&self, mut near: BlockNo, mut count: u32) -> Option<Sent> {
         let shared = &self.shared;
-        if shared.state.lock().allocator.free() < ROOM_MIN && shared.usage().await.ok()?.available() < ROOM_MIN {
+        if shared.state.lock().allocator.free() < SPACE_MIN && shared.usage().await.ok()?.available() < SPACE_MIN {
             return None;
         }
         let tenure = Arc::new(tokio::time::timeout(TOKEN_WAIT, self.tenure(Mode::Shared)).await.ok()?.ok()?);
         let since = {
             let state = shared.state.lock();
-            (state.gate.snapshots.made, state.revert_count)
+            (state.commit_barrier.snapshots.made, state.revert_count)
         };
         let mut sent = Sent { tenure, extents: Vec::new(), since, is_linked: AtomicBool::new(false) };
         while count > 0 {

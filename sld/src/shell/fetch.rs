@@ -174,9 +174,9 @@ impl DiskShared {
         // The caller may not use the tokens. Their lock ensures that none leaves before the cache knows of the fetches.
         let fetches = self.node.look(|t| {
             let mut state = self.state.lock();
-            let room = self.node.options.read_ahead_blocks.saturating_sub(state.cache.fetching());
+            let cache_space = self.node.options.read_ahead_blocks.saturating_sub(state.cache.fetching());
             let held = blocks.chunk_by(|a, b| a.0 == b.0).filter(|of_one| t.holder.held(of_one[0].0).is_some());
-            state.begin_fetches(held.flatten().copied().filter(|(_, block)| can_exist(*block)), room)
+            state.begin_fetches(held.flatten().copied().filter(|(_, block)| can_exist(*block)), cache_space)
         });
         self.start_fetches(fetches);
     }

@@ -6,8 +6,8 @@ use super::driver::AGE_TICK;
 use super::node::{LEASE_POLL, TokenState};
 use super::search::Wanted;
 use crate::api::{
-    Block, CommitMark, Disk, DiskError, EarlyBar, EarlyData, Extent, FlushTarget, InWindow, Mode, ObjectId, Operation, Purpose,
-    TokenSet, Upcalls, Usage, Use, Want,
+    Block, CommitMark, Disk, DiskError, EarlyData, EarlyLockout, Extent, FlushTarget, InWindow, Mode, ObjectId, Operation,
+    Purpose, TokenSet, Upcalls, Usage, Use, Want,
 };
 use crate::blocks::allocator::Outcome;
 use crate::blocks::search::Goal;
@@ -218,8 +218,8 @@ impl Disk for PulsarDisk {
         Box::pin(self.send(near, tag, data))
     }
 
-    fn bar_early(&self) -> BoxFuture<'_, Result<Box<dyn EarlyBar>, DiskError>> {
-        Box::pin(self.bar())
+    fn lock_out_early_data(&self) -> BoxFuture<'_, Result<Box<dyn EarlyLockout>, DiskError>> {
+        Box::pin(self.lockout())
     }
 
     fn admit(&self) -> BoxFuture<'_, Result<(), DiskError>> {
@@ -338,11 +338,11 @@ impl Disk for PulsarDisk {
     }
 
     fn snapshots(&self) -> Arc<Snapshots> {
-        self.shared.state.lock().gate.snapshots.clone()
+        self.shared.state.lock().commit_barrier.snapshots.clone()
     }
 
-    fn until_cut(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move { self.shared.until_cut().await })
+    fn until_snapshot_point(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move { self.shared.until_snapshot_point().await })
     }
 
     fn maybe_old(&self, blocks: Extent) -> Vec<Extent> {
@@ -354,7 +354,7 @@ impl Disk for PulsarDisk {
     }
 
     fn life(&self) -> Life {
-        self.shared.state.lock().gate.life
+        self.shared.state.lock().commit_barrier.life
     }
 
     fn has_ended(&self, life: Life) -> bool {

@@ -177,7 +177,7 @@ impl DiskShared {
 
     /// Wakes the sleeping blocks of an object whose token has come back. Call this under the `tokens` lock.
     ///
-    /// Returns the blocks to fetch again. A short turn would otherwise end while it reads them one by one.
+    /// Returns the blocks to fetch again. A short time slice would otherwise end while it reads them one by one.
     pub(super) fn granted(&self, object: ObjectId, missed: Option<Missed>) -> Vec<(ObjectId, BlockNo)> {
         let State { cache, handovers, .. } = &mut *self.state.lock();
         let Some(Missed { since, changes }) = missed else {

@@ -88,7 +88,7 @@ impl DiskShared {
     ) -> Result<Lease, DiskError> {
         let config = self.config();
         let near = near.filter(|mirror| !config.suspects(self.fs).contains(mirror));
-        // The wanted mirror usually has room. Then the cost of a lease does not depend on the number of mirrors.
+        // The wanted mirror usually has space. Then the cost of a lease does not depend on the number of mirrors.
         if let Some(mirror) = near.filter(|mirror| asking != Asking::Rudely && is_within_reach(&config, *mirror))
             && let Ok(Ok(space)) = tokio::time::timeout(PATIENCE, self.node.mirrors.space(mirror)).await
             && let space = self.seen_by(search, |own| own.above_floor(space))

@@ -42,13 +42,13 @@ pub type LostLocks = Box<dyn Fn(&[ObjectId]) -> bool + Send + Sync>;
 
 /// The locks that a daemon leaves to its successor.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Bequest {
+pub struct SavedLocks {
     /// An epoch in which the node still had them.
     epoch: Epoch,
     locks: Vec<(LockTarget, HeldLock<LockOwner>)>,
 }
 
-impl Bequest {
+impl SavedLocks {
     /// The locked objects.
     pub fn objects(&self) -> impl Iterator<Item = ObjectId> {
         self.locks.iter().map(|(target, _)| target.object)
@@ -123,7 +123,7 @@ struct Waiter {
 
 struct State {
     /// Locks of the previous daemon, until this one's first epoch.
-    inherited: Option<Bequest>,
+    inherited: Option<SavedLocks>,
     has_inherited: bool,
     client: LockClient,
     master: LockMaster,
@@ -163,12 +163,12 @@ impl Locks {
     /// the tokens have recovered. It reports [`Layer::Fs`] when all members have done so.
     #[must_use]
     pub fn start(cluster: Arc<dyn Cluster>) -> Arc<Locks> {
-        Locks::resume(cluster, Bequest::default())
+        Locks::resume(cluster, SavedLocks::default())
     }
 
     /// Like `start`, with the locks of the previous daemon. They stay valid only if no epoch has excluded this node.
     #[must_use]
-    pub fn resume(cluster: Arc<dyn Cluster>, inherited: Bequest) -> Arc<Locks> {
+    pub fn resume(cluster: Arc<dyn Cluster>, inherited: SavedLocks) -> Arc<Locks> {
         let node = Arc::new(Node {
             transport: cluster.transport(),
             state: Mutex::new(State {
@@ -261,7 +261,7 @@ impl Locks {
             kind,
             pid,
         };
-        let claims = client.bequeath().into_iter().map(claim).collect();
+        let claims = client.save_locks().into_iter().map(claim).collect();
         Some(ParkedLocks { epoch, incarnation: client.incarnation(), departed: departed.iter().copied().collect(), claims })
     }
 
@@ -291,9 +291,9 @@ impl Locks {
     }
 
     /// This node's locks, for its next daemon.
-    pub fn bequeath(&self) -> Bequest {
+    pub fn save_locks(&self) -> SavedLocks {
         let state = self.node.state.lock();
-        Bequest { epoch: state.epoch_of_locks(), locks: state.client.bequeath() }
+        SavedLocks { epoch: state.epoch_of_locks(), locks: state.client.save_locks() }
     }
 
     /// Whether the locks of the previous daemon have passed to this one, and are not lost since.
@@ -542,9 +542,12 @@ impl Node {
             let members: VecMap<_, _> =
                 view.config.nodes.iter().filter(|(_, n)| n.up).map(|(id, n)| (*id, n.incarnation)).collect();
             let Some(life) = members.get(&view.me).copied() else { return };
-            if let Some(bequest) = s.inherited.take().filter(|bequest| view.config.up_since(view.me) <= bequest.epoch.next()) {
-                s.held_since.extend(bequest.locks.iter().map(|(target, lock)| ((*target, lock.owner.id), self.cluster.now())));
-                s.client.inherit(life, bequest.locks);
+            if let Some(saved_locks) =
+                s.inherited.take().filter(|saved_locks| view.config.up_since(view.me) <= saved_locks.epoch.next())
+            {
+                s.held_since
+                    .extend(saved_locks.locks.iter().map(|(target, lock)| ((*target, lock.owner.id), self.cluster.now())));
+                s.client.inherit(life, saved_locks.locks);
                 s.has_inherited = true;
             }
             s.epoch = view.epoch();

@@ -28,7 +28,7 @@ mod view;
 
 pub use disk::PulsarDisk;
 pub use handle::Status;
-pub use locks::{Bequest, Claim, Grant, LockUse, Locks, LostLocks};
+pub use locks::{Claim, Grant, LockUse, Locks, LostLocks, SavedLocks};
 pub use node::{Options, Sld};
 pub use notices::{Heed, Notices};
 pub use recall::Recall;

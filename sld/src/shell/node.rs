@@ -11,7 +11,7 @@ use crate::absence::{Courtesy, History, Planted, Used, UsedAfter};
 use crate::api::{DiskError, Mode, ObjectId, Purpose};
 use crate::blocks::allocator::Question;
 use crate::calls::{Calls, Cause, waiting_for};
-use crate::tokens::holder::{Event, Holder, Out, TurnTimes, WaiterId};
+use crate::tokens::holder::{Event, Holder, Out, SliceTimes, WaiterId};
 use crate::tokens::message::{Envelope, fs_of};
 use crate::tokens::{Step, Tokens};
 use cluster::{
@@ -53,7 +53,7 @@ pub struct Options {
     /// Maximum number of blocks that read-ahead fetches at a time.
     pub read_ahead_blocks: usize,
     /// How long this node keeps a token that other nodes want.
-    pub turns: TurnTimes,
+    pub time_slices: SliceTimes,
     /// How long an operation first waits for tokens out of their order. Only a deadlock or a slow node takes longer.
     pub patience: Duration,
     #[doc(hidden)]
@@ -69,7 +69,7 @@ impl Default for Options {
             age_start: Duration::from_secs(1),
             age_max: Duration::from_millis(4500),
             read_ahead_blocks: 16_384,
-            turns: TurnTimes::default(),
+            time_slices: SliceTimes::default(),
             patience: Duration::from_millis(100),
             planted: None,
         }
@@ -217,8 +217,8 @@ impl Node {
                         }
                         continue;
                     }
-                    Event::Turn { object, until } => {
-                        self.spawn(self.clone().check_turn(*object, *until));
+                    Event::TimeSlice { object, until } => {
+                        self.spawn(self.clone().check_time_slice(*object, *until));
                         continue;
                     }
                     Event::Revoke { object, .. }
@@ -286,9 +286,9 @@ impl Node {
         }
     }
 
-    async fn check_turn(self: Arc<Self>, object: ObjectId, until: cluster::Instant) {
+    async fn check_time_slice(self: Arc<Self>, object: ObjectId, until: cluster::Instant) {
         self.cluster.sleep(until.since(self.cluster.now())).await;
-        self.step(|t, now, step| t.with(now, step, |h, out| h.check_turn(object, until, out)));
+        self.step(|t, now, step| t.with(now, step, |h, out| h.check_time_slice(object, until, out)));
     }
 
     /// Gives access to the tokens.
@@ -503,7 +503,7 @@ impl Sld {
             tasks: Mutex::new(Some(JoinSet::new())),
             stopped: watch::Sender::new(false),
         });
-        node.look(|t| t.holder.take_turns(node.options.turns));
+        node.look(|t| t.holder.enable_time_slices(node.options.time_slices));
         node.transport.register(Channel::Token, Arc::new(Inbox(Arc::downgrade(&node))));
         node.spawn(node.clone().run());
         Arc::new(Sld { node })

@@ -46,20 +46,20 @@ impl DiskShared {
         state.vetting = Vetting::default();
         state.again.clear();
         state.cache.clear();
-        state.gate.young = Young::default();
+        state.commit_barrier.young = Young::default();
         state.allocator.park();
         state.leases.clear();
     }
 
     pub(super) fn tell_reset(&self) {
-        self.room.notify_waiters();
+        self.cache_space.notify_waiters();
         self.upcalls.get().inspect(|upcalls| upcalls.reset());
     }
 
     pub(super) async fn flush_under_tokens(&self, targets: &[FlushTarget]) -> Result<(), DiskError> {
         let parked = async {
             loop {
-                let mut changed = std::pin::pin!(self.room.notified());
+                let mut changed = std::pin::pin!(self.cache_space.notified());
                 changed.as_mut().enable();
                 if self.state.lock().parked.is_some() {
                     return;

@@ -121,7 +121,7 @@ impl DiskShared {
         if others.is_empty() && !would_help() {
             return Ok(Found::Nothing.into());
         }
-        // The newest mirrors usually have room. Then the cost does not depend on the number of mirrors.
+        // The newest mirrors usually have space. Then the cost does not depend on the number of mirrors.
         for home in others.keys().rev().take(NEWEST_MAX) {
             let space = self.node.mirrors.space(*home).await.map_err(disk_error)?;
             let space = self.seen_by(search, |own| own.above_floor(space));

@@ -266,7 +266,9 @@ impl Returning<'_> {
             let mut reverts = reverts.filter(|(_, epoch)| **epoch > before.epoch).filter_map(|(id, _)| config.mirrors.get(id));
             if !config.filesystems.contains_key(&disk.fs) || reverts.any(|mirror| mirror.fs == disk.fs) {
                 proof.forfeit(Forfeit::Reverted, &sets);
-            } else if config.snapshots_of(disk.fs).made != before.snapshots_of(disk.fs).made && !self.has(Planted::IgnoresCuts) {
+            } else if config.snapshots_of(disk.fs).made != before.snapshots_of(disk.fs).made
+                && !self.has(Planted::IgnoresSnapshots)
+            {
                 proof.forfeit(Forfeit::Snapshot, &sets);
             } else {
                 // A lock may have guarded any change, except in a directory that this node has had for itself.

@@ -57,7 +57,7 @@ impl DiskShared {
 
     pub(super) async fn search(self: &Arc<Self>, goal: Goal, wanted: Wanted) -> Result<Extent, DiskError> {
         let generation = self.node.look(|t| t.holder.generation());
-        let (mut search, mut last, mut turn) = (Search::new(goal), Lease::from(Found::Nothing), None);
+        let (mut search, mut last, mut search_lock) = (Search::new(goal), Lease::from(Found::Nothing), None);
         let mut recall = None;
         loop {
             if let Some(extent) = self.take(wanted, &search) {
@@ -75,11 +75,11 @@ impl DiskShared {
             let config = self.config();
             let now = self.situation(&config, goal);
             let (next, cause) = (search.next(last.found, now), search.cause());
-            turn.take_if(|_| !next.has_turn());
+            search_lock.take_if(|_| !next.has_lock());
             let step = async {
                 match next {
                     Next::AwaitCluster => drop(self.node.wait_serving().await?),
-                    Next::AwaitTurn => turn = Some(self.leasing.lock().await),
+                    Next::AwaitLock => search_lock = Some(self.leasing.lock().await),
                     Next::AwaitPromise => self.pause_after(|view| view.config.revision() > now.entered).await,
                     Next::AwaitPool => self.await_view(|view| view.config != config).await,
                     Next::AwaitFrees => {
@@ -147,13 +147,13 @@ impl DiskShared {
     }
 
     fn situation(&self, config: &Arc<Config>, goal: Goal) -> Situation {
-        // During a clearing these facts cost a run of the planner, so all searches share them.
+        // During a zeroing these facts cost a run of the planner, so all searches share them.
         let known = self.planned.lock().clone().filter(|(known, _)| Arc::ptr_eq(known, config));
         let (_, planned) = known.unwrap_or_else(|| {
             let planned = Situation {
                 revision: config.revision(),
                 free_space: config.space_for(self.fs),
-                room_soon: config.space_soon_for(self.fs),
+                space_soon: config.space_soon_for(self.fs),
                 is_early: config.is_early_to_extend(self.fs),
                 has_away: self.mirrors_in(config).iter().any(|(mirror, _)| !is_within_reach(config, *mirror)),
                 has_suspects: !config.suspects(self.fs).is_empty(),

@@ -1,9 +1,9 @@
-//! Stops the writers of a file system for the cut of a snapshot. `docs/protocol.md` describes the steps.
+//! Stops the writers of a file system for the snapshot point of a snapshot. `docs/protocol.md` describes the steps.
 //!
 //! Invariants:
-//! - The gate opens only when the configuration shows the end of its attempt, and never on a timer alone.
+//! - The commit barrier opens only when the configuration shows the end of its attempt, and never on a timer alone.
 //! - This node's clock is past the counter of each snapshot before a commit that knows the snapshot.
-//! - A cut waits for no operation and no token.
+//! - A snapshot point waits for no operation and no token.
 //!
 //! Excludes: the messages between the nodes (`node`), and the blocks that a snapshot keeps (`fs`).
 
@@ -17,18 +17,18 @@ use cluster::{BoxFuture, Command, Config, Instant};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The limit on dirty bytes just before a cut. The writers wait while the node flushes these.
+/// The limit on dirty bytes just before a snapshot point. The writers wait while the node flushes these.
 const DIRTY_BYTES: usize = 2 << 20;
 /// A lower limit stays for this time after each request, because other nodes may take longer for their flushes.
 const NARROW: Duration = Duration::from_secs(5);
-/// After this time behind the gate, a node ends the attempt itself.
+/// After this time behind the commit barrier, a node ends the attempt itself.
 const HOLD_MAX: Duration = Duration::from_secs(5);
 /// The pause before it proposes that again.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// A disk's part in the cuts.
+/// A disk's part in the snapshot points.
 #[derive(Debug, Default)]
-pub(super) struct Gate {
+pub(super) struct CommitBarrier {
     pub(super) snapshots: Arc<Snapshots>,
     pub(super) life: Life,
     pub(super) young: Young,
@@ -61,7 +61,7 @@ impl Narrowing {
     }
 }
 
-impl Gate {
+impl CommitBarrier {
     /// Whether an operation for this revision of the snapshots may pass.
     pub(super) fn passes(&self, revision: u64) -> bool {
         !self.is_closed && revision == self.snapshots.revision
@@ -69,49 +69,49 @@ impl Gate {
 }
 
 impl DiskShared {
-    /// Takes over the snapshots of a configuration, and opens the gate if its attempt has ended.
-    pub(super) fn follow_cuts(&self, config: &Config) {
+    /// Takes over the snapshots of a configuration, and opens the commit barrier if its attempt has ended.
+    pub(super) fn follow_snapshots(&self, config: &Config) {
         let (attempt, snapshots) = (config.attempt(self.fs), config.snapshots_of(self.fs));
         let mut state = self.state.lock();
-        let gate = &mut state.gate;
+        let commit_barrier = &mut state.commit_barrier;
         // A disk starts with the newest view, which the node's task may not have reached.
-        if (attempt, snapshots.revision) < (gate.attempt, gate.snapshots.revision) {
+        if (attempt, snapshots.revision) < (commit_barrier.attempt, commit_barrier.snapshots.revision) {
             return;
         }
         self.node.mirrors.witness(snapshots.all.last().map_or(0, |newest| newest.counter));
-        if snapshots.made != gate.snapshots.made {
-            gate.young = Young::default();
+        if snapshots.made != commit_barrier.snapshots.made {
+            commit_barrier.young = Young::default();
         }
-        if *snapshots != *gate.snapshots {
-            gate.snapshots = Arc::new(snapshots.clone());
+        if *snapshots != *commit_barrier.snapshots {
+            commit_barrier.snapshots = Arc::new(snapshots.clone());
         }
-        if attempt != gate.attempt {
-            (gate.attempt, gate.is_closed, gate.narrowing) = (attempt, false, Narrowing::default());
+        if attempt != commit_barrier.attempt {
+            (commit_barrier.attempt, commit_barrier.is_closed, commit_barrier.narrowing) = (attempt, false, Narrowing::default());
         }
-        gate.life = config.life_of(self.node.cluster.local());
+        commit_barrier.life = config.life_of(self.node.cluster.local());
         state.allocator.set_floor(has_floor(snapshots));
         drop(state);
-        self.room.notify_waiters();
+        self.cache_space.notify_waiters();
     }
 
-    async fn until_gate(&self, is_ready: impl Fn(&Gate) -> bool) {
+    async fn until_commit_barrier(&self, is_ready: impl Fn(&CommitBarrier) -> bool) {
         loop {
-            let mut changed = std::pin::pin!(self.room.notified());
+            let mut changed = std::pin::pin!(self.cache_space.notified());
             changed.as_mut().enable();
-            if is_ready(&self.state.lock().gate) || self.node.is_stopped() {
+            if is_ready(&self.state.lock().commit_barrier) || self.node.is_stopped() {
                 return;
             }
             waiting_for(Cause::Cluster, changed).await;
         }
     }
 
-    pub(super) async fn until_cut(&self) {
-        self.until_gate(|gate| !gate.is_closed).await;
+    pub(super) async fn until_snapshot_point(&self) {
+        self.until_commit_barrier(|commit_barrier| !commit_barrier.is_closed).await;
     }
 
     pub(super) fn maybe_old(&self, blocks: Extent) -> Vec<Extent> {
         let (state, mut old) = (self.state.lock(), Vec::<Extent>::new());
-        for start in blocks.blocks().filter(|block| !state.gate.young.has(*block)) {
+        for start in blocks.blocks().filter(|block| !state.commit_barrier.young.has(*block)) {
             match old.last_mut() {
                 _ if state.wb.touches(Extent { start, len: 1 }) => {}
                 Some(last) if last.end() == start => last.len += 1,
@@ -130,7 +130,7 @@ impl DiskShared {
         let abandon = Command::Pool(PoolCommand::Snapshots(self.fs, SnapshotCommand::Abandon(attempt)));
         tokio::select! {
             biased;
-            () = self.until_gate(|gate| gate.attempt != attempt) => {}
+            () = self.until_commit_barrier(|commit_barrier| commit_barrier.attempt != attempt) => {}
             _ = async {
                 tokio::time::sleep(HOLD_MAX).await;
                 loop {
@@ -144,13 +144,13 @@ impl DiskShared {
 
 impl PulsarDisk {
     /// Flushes, and lets little become dirty afterwards. Returns false if the node has stopped.
-    pub fn prepare_cut(&self) -> BoxFuture<'_, bool> {
+    pub fn prepare_snapshot(&self) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             let shared = &self.shared;
             let tighten = || {
                 let mut state = shared.state.lock();
                 let dirty = state.wb.dirty_bytes();
-                state.gate.narrowing.tighten(dirty, shared.node.cluster.now())
+                state.commit_barrier.narrowing.tighten(dirty, shared.node.cluster.now())
             };
             // Each flush at least halves the limit.
             loop {
@@ -167,13 +167,13 @@ impl PulsarDisk {
     }
 
     /// Stops the writers until an attempt ends, and flushes. Returns this node's clock, or `None` if the attempt has ended.
-    pub fn hold_for_cut(&self, attempt: Attempt) -> BoxFuture<'_, Option<u64>> {
+    pub fn hold_for_snapshot(&self, attempt: Attempt) -> BoxFuture<'_, Option<u64>> {
         Box::pin(async move {
             let shared = &self.shared;
-            shared.until_gate(|gate| gate.attempt >= attempt).await;
+            shared.until_commit_barrier(|commit_barrier| commit_barrier.attempt >= attempt).await;
             let was_closed = {
-                let gate = &mut shared.state.lock().gate;
-                (gate.attempt == attempt).then(|| std::mem::replace(&mut gate.is_closed, true))?
+                let commit_barrier = &mut shared.state.lock().commit_barrier;
+                (commit_barrier.attempt == attempt).then(|| std::mem::replace(&mut commit_barrier.is_closed, true))?
             };
             if !was_closed {
                 shared.node.spawn(shared.clone().end_attempt(attempt));
@@ -185,7 +185,7 @@ impl PulsarDisk {
     /// Waits until this node knows a revision of the snapshots, and flushes all that it has prepared for earlier ones.
     pub fn catch_up(&self, revision: u64) -> BoxFuture<'_, bool> {
         Box::pin(async move {
-            self.shared.until_gate(|gate| gate.snapshots.revision >= revision).await;
+            self.shared.until_commit_barrier(|commit_barrier| commit_barrier.snapshots.revision >= revision).await;
             self.shared.flush_all().await
         })
     }

@@ -1,6 +1,6 @@
 //! Keeps programs out of the mirrors that an accepted loss has reverted, until a repair has ended.
 //!
-//! A repair may allocate there if no other mirror has room. That is safe, because the disks refuse what comes through a wrong
+//! A repair may allocate there if no other mirror has space. That is safe, because the disks refuse what comes through a wrong
 //! pointer, and the repair recognises such a pointer by the block's tag.
 
 use super::disk::DiskShared;

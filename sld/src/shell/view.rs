@@ -49,7 +49,7 @@ impl DiskShared {
     /// Updates which mirrors can be written to, and which this node prefers.
     pub(super) fn look_around(&self, config: &Config) {
         self.forget_released(config);
-        self.follow_cuts(config);
+        self.follow_snapshots(config);
         let mirrors = config.filesystems.get(&self.fs).into_iter().flat_map(|fs| &fs.mirrors);
         let away: VecSet<MirrorId> = mirrors.copied().filter(|mirror| !is_within_reach(config, *mirror)).collect();
         let (suspects, (peers, _)) = (config.suspects(self.fs), self.homes(config));

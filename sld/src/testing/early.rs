@@ -2,7 +2,7 @@
 
 use super::MemoryDisk;
 use crate::api::{
-    Content, Disk, DiskError, EarlyBar, EarlyData, Extent, Mode, ObjectId, Operation, TokenSet, Use, Write, WriteClass,
+    Content, Disk, DiskError, EarlyData, EarlyLockout, Extent, Mode, ObjectId, Operation, TokenSet, Use, Write, WriteClass,
 };
 use bytes::Bytes;
 use cluster::config::SnapshotPoint;
@@ -53,7 +53,7 @@ impl Drop for Sent {
     }
 }
 
-impl EarlyBar for TokenSet {
+impl EarlyLockout for TokenSet {
     fn stands(&self) -> bool {
         true
     }
@@ -71,7 +71,7 @@ impl MemoryDisk {
         self.shared.state.lock().early.1 = delay;
     }
 
-    pub(super) async fn bar(&self) -> Result<Box<dyn EarlyBar>, DiskError> {
+    pub(super) async fn lockout(&self) -> Result<Box<dyn EarlyLockout>, DiskError> {
         Ok(Box::new(self.acquire(&[(TOKEN, Mode::Exclusive)]).await?))
     }
 

@@ -4,7 +4,8 @@
 //! stops new admissions and waits for the current users. Then the shell flushes, and the token is given up. A grant
 //! always serves the first waiter before the token can be revoked, so neither this node nor the others starve.
 //!
-//! Each grant begins a *turn* (`turn`). A revoke takes effect only after it, so that many operations share one hand-over.
+//! Each grant begins a *time slice* (`time_slice`). A revoke takes effect only after it, so that many operations share one
+//! hand-over.
 //!
 //! A look-up usually precedes a change. If it got the shared token, the change would cost a second hand-over. So a node that has
 //! changed an object gives the whole token up, even to a reader, and it asks for the exclusive token the next time.
@@ -24,9 +25,9 @@
 //! Excludes: requests of other nodes (`master`), dirty blocks (`writeback`), the lists of changed blocks (`changes`).
 
 mod recovery;
-mod turn;
+mod time_slice;
 
-pub use turn::TurnTimes;
+pub use time_slice::SliceTimes;
 
 use crate::api::{Extent, Mode, ObjectId};
 use crate::tokens::changes::{Missed, Written};
@@ -36,7 +37,7 @@ use cluster::{BlockNo, Instant, NodeId, VecSet};
 use lru::LruCache;
 use mirror::REGION_BLOCKS;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use turn::{Turn, Waits};
+use time_slice::{TimeSlice, Waits};
 
 /// Maximum number of objects for which the node expects a change.
 const CHANGED_MAX: std::num::NonZeroUsize = std::num::NonZeroUsize::new(256).unwrap();
@@ -77,11 +78,12 @@ pub enum Event {
         /// The inode that the operation wants.
         object: ObjectId,
     },
-    /// A revoke waits for the end of a turn, and no operation uses the token. The shell must call `check_turn` in time.
-    Turn {
-        /// The object whose token this node keeps during the turn.
+    /// A revoke waits for the end of a time slice, and no operation uses the token. The shell must call `check_time_slice` in
+    /// time.
+    TimeSlice {
+        /// The object whose token this node keeps during the time slice.
         object: ObjectId,
-        /// When the turn ends, unless another operation comes first.
+        /// When the time slice ends, unless another operation comes first.
         until: Instant,
     },
     /// The token of an inode has come, and the node did not have it before. The shell must wake its sleeping blocks, or drop them.
@@ -166,7 +168,7 @@ struct Entry {
     /// Set while the shell handles `Event::Revoke`: the mode that may stay.
     flushing: Option<Option<Mode>>,
     open_elsewhere: bool,
-    turn: Option<Box<Turn>>,
+    time_slice: Option<Box<TimeSlice>>,
     /// Whether the master has said that a reader waits for this grant.
     has_reader: bool,
     /// Whether an operation has changed the object since the node got the token.
@@ -187,29 +189,30 @@ struct Entry {
 impl Entry {
     /// The revoke that is in effect.
     fn revoking(&self) -> Option<Option<Mode>> {
-        self.revoke.filter(|_| self.turn.is_none())
+        self.revoke.filter(|_| self.time_slice.is_none())
     }
 
-    /// Whether this is the turn of a node that has changed the object, or has asked for the exclusive token.
-    fn has_writers_turn(&self) -> bool {
-        self.turn.as_ref().is_some_and(|turn| turn.is_for_change || self.has_changed)
+    /// Whether this is the time slice of a node that has changed the object, or has asked for the exclusive token.
+    fn has_writers_time_slice(&self) -> bool {
+        self.time_slice.as_ref().is_some_and(|time_slice| time_slice.is_for_change || self.has_changed)
     }
 
-    /// Ends the turn if a revoke has waited long enough for it. Otherwise returns the time for a timer, if the turn needs one.
-    fn advance_turn(&mut self, now: Instant, times: TurnTimes, hears_of_readers: bool, is_kept: bool) -> Option<Instant> {
+    /// Ends the time slice if a revoke has waited long enough for it. Otherwise returns the time for a timer, if the time slice
+    /// needs one.
+    fn advance_time_slice(&mut self, now: Instant, times: SliceTimes, hears_of_readers: bool, is_kept: bool) -> Option<Instant> {
         let keep = self.revoke?;
         let is_in_use = self.used() || !self.queue.is_empty();
         let lacks_mode = self.queue.front().is_some_and(|(_, mode)| self.held < Some(*mode));
         let has_reader = self.has_reader || keep.is_some() || !hears_of_readers;
-        let is_among_writers = self.has_writers_turn() && !has_reader;
-        let turn = self.turn.as_mut()?;
-        let end = turn.end(if is_among_writers { times.long } else { times.brief }, is_in_use || is_kept);
+        let is_among_writers = self.has_writers_time_slice() && !has_reader;
+        let time_slice = self.time_slice.as_mut()?;
+        let end = time_slice.end(if is_among_writers { times.long } else { times.brief }, is_in_use || is_kept);
         if now >= end || lacks_mode {
-            self.turn = None;
+            self.time_slice = None;
             return None;
         }
         // The end of an operation leads here again.
-        (!is_in_use && !std::mem::replace(&mut turn.has_timer, true)).then_some(end)
+        (!is_in_use && !std::mem::replace(&mut time_slice.has_timer, true)).then_some(end)
     }
 
     /// Whether the whole token goes to a node that has asked only for the shared one.
@@ -281,7 +284,7 @@ pub struct Holder {
     held_count: usize,
     /// The latest time that the caller has passed.
     now: Instant,
-    turns: TurnTimes,
+    time_slices: SliceTimes,
     waits: Waits,
     level: Level,
     /// The last message, if it was `Carried`: its object, number and blocks.
@@ -317,7 +320,7 @@ impl Holder {
             zombies: 0,
             held_count: 0,
             now: Instant::default(),
-            turns: TurnTimes::NONE,
+            time_slices: SliceTimes::NONE,
             waits: Waits::default(),
             level: Level::FIRST,
             carried: None,
@@ -328,9 +331,9 @@ impl Holder {
         }
     }
 
-    /// Enables turns. The shell needs a timer for them.
-    pub fn take_turns(&mut self, times: TurnTimes) {
-        self.turns = times;
+    /// Enables time slices. The shell needs a timer for them.
+    pub fn enable_time_slices(&mut self, times: SliceTimes) {
+        self.time_slices = times;
     }
 
     /// Sets the level whose messages all nodes understand.
@@ -404,16 +407,16 @@ impl Holder {
         }
     }
 
-    /// Ends a turn early. An operation must use the token, so that a revoke takes effect with its `done`.
-    pub fn end_turn(&mut self, object: ObjectId) {
-        self.objects.get_mut(&object).filter(|e| e.used()).into_iter().for_each(|e| e.turn = None);
+    /// Ends a time slice early. An operation must use the token, so that a revoke takes effect with its `done`.
+    pub fn end_time_slice(&mut self, object: ObjectId) {
+        self.objects.get_mut(&object).filter(|e| e.used()).into_iter().for_each(|e| e.time_slice = None);
     }
 
-    /// The shell's answer to `Event::Turn`, once the time `until` has come.
-    pub fn check_turn(&mut self, object: ObjectId, until: Instant, out: &mut Out) {
+    /// The shell's answer to `Event::TimeSlice`, once the time `until` has come.
+    pub fn check_time_slice(&mut self, object: ObjectId, until: Instant, out: &mut Out) {
         self.pass_time(until);
-        if let Some(turn) = self.objects.get_mut(&object).and_then(|e| e.turn.as_mut()) {
-            turn.has_timer = false;
+        if let Some(time_slice) = self.objects.get_mut(&object).and_then(|e| e.time_slice.as_mut()) {
+            time_slice.has_timer = false;
             self.poll(object, out);
         }
     }
@@ -531,8 +534,8 @@ impl Holder {
                 Mode::Exclusive => e.writer = false,
             }
             e.operations = e.operations.saturating_add(1);
-            if let Some(turn) = &mut e.turn {
-                turn.note_use(self.now);
+            if let Some(time_slice) = &mut e.time_slice {
+                time_slice.note_use(self.now);
             }
             self.poll(object, out);
         }
@@ -578,7 +581,7 @@ impl Holder {
         if let Some(e) = self.objects.get_mut(&object)
             && e.held.is_some()
         {
-            (e.revoke, e.turn) = (Some(None), None);
+            (e.revoke, e.time_slice) = (Some(None), None);
             self.poll(object, out);
         }
     }
@@ -648,9 +651,10 @@ impl Holder {
                 if mode == Mode::Exclusive {
                     self.changed.pop(&object);
                 }
-                let has_turn = e.owed || matches!(object, ObjectId::Inode(_)) && !e.is_prefetched;
+                let has_time_slice = e.owed || matches!(object, ObjectId::Inode(_)) && !e.is_prefetched;
                 let awaited = self.now.since(e.asked_at);
-                e.turn = has_turn.then(|| Box::new(Turn::begin(self.now, self.turns, awaited, asked == Some(Mode::Exclusive))));
+                e.time_slice = has_time_slice
+                    .then(|| Box::new(TimeSlice::begin(self.now, self.time_slices, awaited, asked == Some(Mode::Exclusive))));
                 match object {
                     ObjectId::Region(mirror, region) => {
                         // Inodes that this node wants or holds must not be allocated either.
@@ -786,7 +790,7 @@ impl Holder {
         // A new master may demand more than the previous one. Then the shell must drop that as well, before it is given up.
         if let Some(keep) = e.revoke.filter(|keep| done <= *keep) {
             e.revoke = None;
-            (e.turn, e.is_stamped) = (None, false);
+            (e.time_slice, e.is_stamped) = (None, false);
             let (was, yields) = (e.held, e.yields());
             e.held = e.held.and_then(|h| keep.map(|k| k.min(h)));
             self.held_count -= usize::from(was.is_some() && e.held.is_none());
@@ -847,8 +851,8 @@ impl Holder {
         self.advance(object, out);
         let is_awaited = self.objects.get(&object).is_some_and(|e| !e.queue.is_empty());
         for kept in self.waits.set(object, is_awaited) {
-            if let Some(turn) = self.objects.get_mut(&kept).and_then(|e| e.turn.as_mut()) {
-                turn.resume(self.now);
+            if let Some(time_slice) = self.objects.get_mut(&kept).and_then(|e| e.time_slice.as_mut()) {
+                time_slice.resume(self.now);
                 self.poll(kept, out);
             }
         }
@@ -857,8 +861,10 @@ impl Holder {
     fn advance(&mut self, object: ObjectId, out: &mut Out) {
         let Some(e) = self.objects.get_mut(&object) else { return };
         let is_sharing = self.level >= Level::SHARING;
-        let is_kept = e.has_writers_turn() && e.revoke.is_some() && self.waits.keeps(object);
-        out.events.extend(e.advance_turn(self.now, self.turns, is_sharing, is_kept).map(|until| Event::Turn { object, until }));
+        let is_kept = e.has_writers_time_slice() && e.revoke.is_some() && self.waits.keeps(object);
+        out.events.extend(
+            e.advance_time_slice(self.now, self.time_slices, is_sharing, is_kept).map(|until| Event::TimeSlice { object, until }),
+        );
         let mut ask = None;
         if self.zombies == 0 {
             if let Some(keep) = e.revoking() {

@@ -161,7 +161,7 @@ pub enum Msg {
         object: ObjectId,
     },
     /// Master to exclusive holder, before or after a `Revoke`: an operation on another node waits for the shared token. A holder
-    /// that has changed the object shortens its turn, and answers the revoke with `Yield`.
+    /// that has changed the object shortens its time slice, and answers the revoke with `Yield`.
     ReaderWaits {
         /// The object that the reader wants.
         object: ObjectId,
@@ -232,7 +232,7 @@ impl Msg {
         }
     }
 
-    /// Whether its regions and blocks can exist, and its grant numbers leave room to grow. Nodes compute with them.
+    /// Whether its regions and blocks can exist, and its grant numbers leave space to grow. Nodes compute with them.
     pub(crate) fn fits(&self) -> bool {
         let can_exist = |object| !matches!(object, ObjectId::Region(_, region) if region > u32::MAX / REGION_BLOCKS);
         let asserted = match self {

@@ -386,8 +386,8 @@ async fn parked_locks_come_before_waiting_requests() {
     for file in [kept, released] {
         assert_eq!(scene.lock(1, file, 1, Wait::No).await, LockAnswer::Done);
     }
-    let seat = LockTarget { object: ObjectId::Task(9, 9), space: LockSpace::Flock };
-    scene.locks[0].lock(seat, 1, LockRange::ALL, LockKind::Write, 1, Wait::No, Box::pin(pending())).await.unwrap();
+    let position = LockTarget { object: ObjectId::Task(9, 9), space: LockSpace::Flock };
+    scene.locks[0].lock(position, 1, LockRange::ALL, LockKind::Write, 1, Wait::No, Box::pin(pending())).await.unwrap();
     let wait = |file| {
         let scene = scene.clone();
         tokio::spawn(async move { scene.lock(1, file, 2, Wait::Forever).await })
@@ -396,7 +396,7 @@ async fn parked_locks_come_before_waiting_requests() {
     sleep(Duration::from_millis(100)).await;
     let epoch = scene.locks[0].epoch();
     scene.depart().await;
-    assert_eq!(*scene.lost_locks.lock(), [seat.object], "only files keep their locks");
+    assert_eq!(*scene.lost_locks.lock(), [position.object], "only files keep their locks");
     scene.locks[0].unlock(flock(released), 1, LockRange::ALL).await.unwrap();
     assert_eq!([kept, released].map(|file| scene.locks[0].holds(flock(file), 1)), [Some(LockKind::Write), None]);
     assert_eq!(scene.locks[0].epoch(), epoch, "the next daemon must prove the locks from there");

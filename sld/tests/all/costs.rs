@@ -2,7 +2,7 @@
 
 use crate::world::{REGION, World, change, create, read};
 use cluster::BlockNo;
-use sld::tokens::holder::TurnTimes;
+use sld::tokens::holder::SliceTimes;
 use sld::{Disk, Options, Use};
 use std::cell::Cell;
 use std::time::Duration;
@@ -30,10 +30,10 @@ async fn leases_cost_the_same_in_large_clusters() {
     assert!(small > 0 && large <= 2 * small, "{small} offers, and {large} in the large cluster");
 }
 
-/// Three nodes whose turns outlast a pause of 1 ms, which is the shortest in virtual time.
+/// Three nodes whose time slices outlast a pause of 1 ms, which is the shortest in virtual time.
 async fn slow_world() -> World {
-    let turns = TurnTimes { pause: Duration::from_millis(2), ..TurnTimes::default() };
-    World::with(3, REGION, 2, Options { turns, ..Options::default() }).await
+    let time_slices = SliceTimes { pause: Duration::from_millis(2), ..SliceTimes::default() };
+    World::with(3, REGION, 2, Options { time_slices, ..Options::default() }).await
 }
 
 #[tokio::test(start_paused = true)]
@@ -70,7 +70,7 @@ async fn read_fifty_times(world: &World, node: usize, block: BlockNo) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn readers_wait_only_for_short_turns() {
+async fn readers_wait_only_for_short_slices() {
     let world = slow_world().await;
     let (block, changes) = (create(&world.disk(1), 0).await, Cell::new(0));
     tokio::select! {

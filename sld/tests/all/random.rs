@@ -164,9 +164,9 @@ impl Worker {
                         after.push(After::Block(b));
                     }
                     // Truncate by one block, and free that block after the inode.
-                    let cut = if self.rng.percent(30) { f.data.pop() } else { None };
+                    let truncated = if self.rng.percent(30) { f.data.pop() } else { None };
                     let i = op.push(write(*x, *x, Kind::Inode, Content::Data(f.encode()), WriteClass::Metadata, after));
-                    if let Some((at, _)) = cut {
+                    if let Some((at, _)) = truncated {
                         op.push(write(*x, at, Kind::Free, Content::Free, WriteClass::Metadata, vec![After::Write(i)]));
                     }
                 }

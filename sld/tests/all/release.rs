@@ -106,14 +106,14 @@ async fn early_data_does_not_await_space() {
     let near = disk.alloc(Use::Data, None, REGION).await.unwrap().start;
     let sent = disk.send_early(near, sld::Tag::default(), vec![1; 256 << 10].into());
     assert!(timeout(Duration::from_secs(3), sent).await.expect("it waits for the pool").is_none());
-    timeout(Duration::from_secs(1), world.disk(2).bar_early()).await.unwrap().unwrap();
+    timeout(Duration::from_secs(1), world.disk(2).lock_out_early_data()).await.unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn queued_writers_also_await_the_pool() {
     let world = pooled().await;
     release_all(&world).await;
-    // The pool gets some room, but too little for an extension.
+    // The pool gets some space, but too little for an extension.
     clear(&world, MirrorId(2));
     let (config, disk) = (world.group.config(), world.disk(1));
     assert!(config.space_for(FS) > 0 && config.is_early_to_extend(FS));

@@ -14,7 +14,7 @@ use cluster::config::Level;
 use cluster::testing::{Rng, test_config};
 use cluster::{BlockNo, Config, Epoch, Incarnation, Instant, Layer, MirrorId, NodeId, VecMap, View};
 use sld::blocks::allocator::{Allocator, Outcome, Question, RegionId};
-use sld::tokens::holder::{Event, TurnTimes, WaiterId};
+use sld::tokens::holder::{Event, SliceTimes, WaiterId};
 use sld::tokens::message::Envelope;
 use sld::tokens::{Step, Tokens};
 use sld::{Extent, Mode, ObjectId, Use};
@@ -60,8 +60,8 @@ struct Node {
     asleep: BTreeMap<ObjectId, (u64, u64)>,
     /// Revokes whose flush is in progress: (object, generation).
     revokes: Vec<(ObjectId, u64)>,
-    /// Turns whose timers have not fired yet.
-    turns: Vec<(ObjectId, Instant)>,
+    /// Time slices whose timers have not fired yet.
+    time_slices: Vec<(ObjectId, Instant)>,
     loads: Vec<(RegionId, u64, Option<Vec<u64>>)>,
     /// Whether the node was declared dead. Then nothing that it holds counts, and nothing that it writes becomes durable.
     fenced: bool,
@@ -130,10 +130,10 @@ impl World {
     fn node(id: NodeId) -> Node {
         let mut tokens = Tokens::new(id, 3);
         // Each step of this world takes 20 ms.
-        tokens.holder.take_turns(TurnTimes::default().slowed(1000));
+        tokens.holder.enable_time_slices(SliceTimes::default().slowed(1000));
         Node {
             tokens,
-            turns: Vec::new(),
+            time_slices: Vec::new(),
             allocator: Allocator::default(),
             ops: Vec::new(),
             dirty: BTreeMap::new(),
@@ -202,7 +202,7 @@ impl World {
                         }
                     }
                     Event::Carried { .. } => unreachable!("this world has no blocks"),
-                    Event::Turn { object, until } => node.turns.push((object, until)),
+                    Event::TimeSlice { object, until } => node.time_slices.push((object, until)),
                     Event::Asking { object } => {
                         let ObjectId::Inode(p) = object else { unreachable!() };
                         if node.allocator.asked(BlockNo::unpack(p), Question::Local) {
@@ -489,8 +489,8 @@ impl World {
         let ids = self.up();
         let id = *self.rng.pick(&ids).unwrap();
         let node = self.nodes.get_mut(&id).unwrap();
-        if let Some((object, until)) = node.turns.pop() {
-            return self.step(id, |t, now, step| t.with(now, step, |h, out| h.check_turn(object, until, out)));
+        if let Some((object, until)) = node.time_slices.pop() {
+            return self.step(id, |t, now, step| t.with(now, step, |h, out| h.check_time_slice(object, until, out)));
         }
         if node.fenced || node.revokes.is_empty() {
             return;
@@ -793,7 +793,8 @@ impl World {
             }
             self.finish_revoke();
             self.check();
-            let quiet = self.nodes.values().all(|n| n.revokes.is_empty() && n.turns.is_empty()) && self.recovered == Layer::Fs;
+            let quiet =
+                self.nodes.values().all(|n| n.revokes.is_empty() && n.time_slices.is_empty()) && self.recovered == Layer::Fs;
             if quiet && self.wires.values().all(VecDeque::is_empty) {
                 return;
             }

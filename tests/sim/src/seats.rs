@@ -242,17 +242,18 @@ impl<'a> Run<'a> {
             let restarting = services.expect_restart(false).await.ok()?;
             running.announce(node::Notice::Restarting(running.cluster().local())).await;
             let _ = running.cluster().view().wait_for(|view| view.recovered == Layer::Fs).await;
-            Some((restarting, running.locks().0.bequeath()))
+            Some((restarting, running.locks().0.save_locks()))
         };
         let outcome = if is_sure { 9 } else { self.world.rng.below(8) };
-        let Some((_restarting, bequest)) = timeout(RESTART_MAX, hand_over).await.ok().flatten().filter(|_| outcome > 0) else {
+        let Some((_restarting, saved_locks)) = timeout(RESTART_MAX, hand_over).await.ok().flatten().filter(|_| outcome > 0)
+        else {
             return if is_sure { Err(format!("n{} cannot hand over", node + 1)) } else { Ok(()) };
         };
         self.world.cover("restart with seats");
         self.world.kill(node);
-        let bequest = if outcome == 1 { Default::default() } else { bequest };
-        let has_locks = services::has_seats(&bequest);
-        self.world.nodes[node].bequest = bequest;
+        let saved_locks = if outcome == 1 { Default::default() } else { saved_locks };
+        let has_locks = services::has_seats(&saved_locks);
+        self.world.nodes[node].saved_locks = saved_locks;
         self.start(node, has_locks).await?;
         if outcome == 2 {
             sleep(Duration::from_millis(self.world.rng.below(400))).await;

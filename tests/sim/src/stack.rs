@@ -48,7 +48,7 @@ pub(super) struct StackOptions {
     /// Whether the node has the daemon's default settings. Otherwise its caches are small, so that they overflow.
     pub has_defaults: bool,
     pub slowdown: u32,
-    pub bequest: sld::Bequest,
+    pub saved_locks: sld::SavedLocks,
 }
 
 impl Stack {
@@ -57,7 +57,7 @@ impl Stack {
     /// # Errors
     /// If it does not start.
     pub(super) async fn start(options: StackOptions) -> Result<Stack, String> {
-        let StackOptions { cluster, newest, bay, host, planted, taps, has_defaults, slowdown, bequest } = options;
+        let StackOptions { cluster, newest, bay, host, planted, taps, has_defaults, slowdown, saved_locks } = options;
         let (is_alive, mut devices) = (Arc::new(AtomicBool::new(true)), Vec::new());
         for device in bay.all().into_iter().filter(|device| !newest.retired.contains(&device.uuid)) {
             if device.id(&newest).is_none_or(|id| newest.node_of(id) == Some(cluster.local())) {
@@ -76,11 +76,11 @@ impl Stack {
             mirror_options: bay::options(),
             sld_options: sld::Options {
                 planted: planted::in_disk(planted),
-                turns: sizes.turns.slowed(slowdown),
+                time_slices: sizes.time_slices.slowed(slowdown),
                 patience: sizes.patience * slowdown,
                 ..sizes
             },
-            inherited: (bequest, Vec::new()),
+            inherited: (saved_locks, Vec::new()),
         };
         let node = Node::start(parts).await.map_err(|e| e.message)?;
         node.keep_losses(&name, Vec::new(), Box::pin(async {})).await;

@@ -103,7 +103,7 @@ pub(super) struct Machine {
     clock: LeaseClock,
     pub(super) host: Arc<SimHost>,
     /// The locks that the next process inherits.
-    pub(super) bequest: sld::Bequest,
+    pub(super) saved_locks: sld::SavedLocks,
     lives: u64,
     process: Option<Process>,
 }
@@ -243,7 +243,7 @@ impl World {
 
     async fn start_stack(&mut self, node: usize) -> Result<(), String> {
         let (planted, has_defaults, newest) = (self.planted, self.has_defaults, self.newest());
-        let Machine { process: Some(process), bay, host, bequest, .. } = &mut self.nodes[node] else {
+        let Machine { process: Some(process), bay, host, saved_locks, .. } = &mut self.nodes[node] else {
             return Err("the node is down".into());
         };
         let options = StackOptions {
@@ -255,7 +255,7 @@ impl World {
             taps: self.taps.clone(),
             has_defaults,
             slowdown: self.slowdown,
-            bequest: std::mem::take(bequest),
+            saved_locks: std::mem::take(saved_locks),
         };
         process.stack = Some(Stack::start(options).await.map_err(|e| format!("n{}: {e}", node + 1))?);
         Ok(())
@@ -670,7 +670,7 @@ impl Machine {
             bay,
             clock,
             host,
-            bequest: sld::Bequest::default(),
+            saved_locks: sld::SavedLocks::default(),
             lives: 0,
             process: None,
         }

@@ -20,7 +20,7 @@ use std::os::fd::OwnedFd;
 /// The limit of Linux on the names of an inode's attributes, and on each value.
 const XATTR_BYTES: usize = 64 << 10;
 /// A target with fewer free bytes counts as full.
-const ROOM_MIN: u64 = 1 << 20;
+const SPACE_MIN: u64 = 1 << 20;
 const ACCESS_LIST: &[u8] = b"system.posix_acl_access";
 /// The tags of an access list for a named user, the owning group, and a named group.
 const NAMED_USER: u8 = 2;
@@ -158,7 +158,7 @@ fn set_xattr(inode: &OwnedFd, name: &[u8], value: Option<&[u8]>) -> io::Result<b
     match insist(&[(inode, b"")], step) {
         Ok(()) | Err(Errno::NODATA) => Ok(true),
         // ext4 has one block for all attributes of an inode, and says that it lacks space.
-        Err(Errno::NOSPC) if free_bytes(inode)?.is_some_and(|free| free >= ROOM_MIN) => Ok(false),
+        Err(Errno::NOSPC) if free_bytes(inode)?.is_some_and(|free| free >= SPACE_MIN) => Ok(false),
         Err(Errno::OPNOTSUPP | Errno::PERM | Errno::ACCESS | Errno::TOOBIG | Errno::RANGE | Errno::INVAL) => Ok(false),
         Err(error) => Err(error),
     }

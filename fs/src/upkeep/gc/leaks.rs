@@ -115,10 +115,10 @@ impl FileSystem {
     /// Takes an owner's token while no node has early data.
     async fn still(&self, owner: Ino, mode: Mode) -> Result<TokenSet> {
         loop {
-            let bar = self.disk().bar_early().await?;
+            let lockout = self.disk().lock_out_early_data().await?;
             let tokens = self.tokens(&[(owner.object(), mode)]).await?;
-            if bar.stands() {
-                return Ok(TokenSet::new((tokens, bar)));
+            if lockout.stands() {
+                return Ok(TokenSet::new((tokens, lockout)));
             }
         }
     }

@@ -32,7 +32,7 @@ impl Context {
 
     /// Whether there is a snapshot. Another node may have told a program of one before this node has heard the end of its cut.
     async fn has_snapshots(&self) -> bool {
-        self.fs.disk().until_cut().await;
+        self.fs.disk().until_snapshot_point().await;
         self.fs.disk().snapshots().shown().next().is_some()
     }
 
@@ -78,7 +78,7 @@ impl Context {
     async fn find_on_shelf(&self, name: &[u8]) -> Result<Shown> {
         let (disk, name) = (self.fs.disk(), str::from_utf8(name).map_err(|_| FsError::NotFound)?);
         if disk.snapshots().named(name).is_none() {
-            disk.until_cut().await;
+            disk.until_snapshot_point().await;
         }
         let all = disk.snapshots();
         let snapshot = all.with_slots().find(|snapshot| snapshot.title.name == name).ok_or(FsError::NotFound)?;
@@ -93,7 +93,7 @@ impl Context {
 
     /// Lists the snapshots, oldest first. A damaged one does not hide the others.
     pub(super) async fn list_shelf(&self, offset: u64, detail: Detail, sink: Sink<'_>) {
-        self.fs.disk().until_cut().await;
+        self.fs.disk().until_snapshot_point().await;
         let (all, root, kind) = (self.fs.disk().snapshots(), self.fs.root(), FileKind::Directory);
         let mut pass_on = |name: &str, next_cookie, shown| {
             let name = Bytes::copy_from_slice(name.as_bytes());

@@ -117,7 +117,7 @@ impl Allocator {
     /// Whether a stream in this mirror can continue in one with other peers.
     pub fn has_other_peers(&self, mirror: MirrorId) -> bool {
         let own = self.streams.homes.get(&mirror);
-        self.homes_with_room().any(|(home, peers)| Some(peers) != own && self.place_in(home, None).is_some())
+        self.homes_with_space().any(|(home, peers)| Some(peers) != own && self.place_in(home, None).is_some())
     }
 
     /// Whether a stream has finished its stride, cannot continue at its end, or has begun outside the homes.
@@ -136,7 +136,7 @@ impl Allocator {
     }
 
     /// The home of each region that suits a stream.
-    fn homes_with_room(&self) -> impl Iterator<Item = (MirrorId, &Peers)> {
+    fn homes_with_space(&self) -> impl Iterator<Item = (MirrorId, &Peers)> {
         let regions = self.regions.iter().filter(|(id, region)| self.suits_streams(**id, region));
         regions.filter_map(|(id, _)| Some((id.0, self.streams.homes.get(&id.0)?)))
     }
@@ -145,7 +145,7 @@ impl Allocator {
     fn best_place(&self, stream: &Stream) -> Option<BlockNo> {
         let end_in = |home| if home == stream.end.mirror { Some(stream.end) } else { stream.left.get(&home).copied() };
         let rank = |(home, peers)| (self.streams.load_of(peers), home != stream.end.mirror, end_in(home).is_none(), home);
-        let ranked = VecSet::from_iter(self.homes_with_room().map(rank));
+        let ranked = VecSet::from_iter(self.homes_with_space().map(rank));
         ranked.into_iter().find_map(|(.., home)| self.place_in(home, end_in(home)))
     }
 

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - Processes see the parked locks as theirs, and can release them. No master learns of one before the return asks for it.
 //! - All other requests wait for the end of the return. Otherwise one of them could win a parked lock.
-//! - Locks on anything but a file are never parked, so a service loses its seat at once.
+//! - Locks on anything but a file are never parked, so a service loses its resource group at once.
 
 use super::{LockClient, LockOutput, MasterOf, Pending};
 use crate::api::ObjectId;

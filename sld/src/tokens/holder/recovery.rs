@@ -84,14 +84,14 @@ impl Holder {
         }
         for (master, Parts { tokens, opens, reserved }) in all {
             let parts = tokens.len().div_ceil(PART).max(opens.len().div_ceil(PART)).max(reserved.len().div_ceil(PART)).max(1);
-            let cut = |n: usize, part: usize| (part * PART).min(n)..((part + 1) * PART).min(n);
+            let range_of = |n: usize, part: usize| (part * PART).min(n)..((part + 1) * PART).min(n);
             for part in 0..parts {
                 let msg = Msg::Reassert {
                     history: history.epochs(),
                     full,
-                    tokens: tokens[cut(tokens.len(), part)].to_vec(),
-                    opens: opens[cut(opens.len(), part)].to_vec(),
-                    reserved: reserved[cut(reserved.len(), part)].to_vec(),
+                    tokens: tokens[range_of(tokens.len(), part)].to_vec(),
+                    opens: opens[range_of(opens.len(), part)].to_vec(),
+                    reserved: reserved[range_of(reserved.len(), part)].to_vec(),
                     last: part + 1 == parts,
                 };
                 out.sends.push((master, msg));

@@ -1,4 +1,4 @@
-//! Tests of the holder's turns and releases.
+//! Tests of the holder's time slices and releases.
 
 use super::*;
 use cluster::{Epoch, Incarnation};
@@ -89,7 +89,7 @@ fn after_first_use(mode: Mode) -> Holder {
     history.push(membership.clone());
     holder.epoch(&membership, &history, &mut out);
     holder.reassert(&mut out);
-    holder.take_turns(TurnTimes::default());
+    holder.enable_time_slices(SliceTimes::default());
     holder.set_level(Level::SHARING);
     holder.wait(FILE, mode, &mut out);
     holder.receive(MASTER, Msg::Grant { object: FILE, mode, seq: 1, open_elsewhere: false, busy: Vec::new() }, &mut out);
@@ -99,7 +99,7 @@ fn after_first_use(mode: Mode) -> Holder {
 }
 
 /// Counts the operations that a node runs after these messages, one in 0.1 ms.
-fn operations_in_turn(mode: Mode, messages: &[Msg]) -> usize {
+fn operations_in_slice(mode: Mode, messages: &[Msg]) -> usize {
     let (mut holder, mut out) = (after_first_use(mode), Out::default());
     messages.iter().for_each(|msg| holder.receive(MASTER, msg.clone(), &mut out));
     let runs = |tenths: &u64| {
@@ -110,17 +110,17 @@ fn operations_in_turn(mode: Mode, messages: &[Msg]) -> usize {
 }
 
 #[test]
-fn busy_turns_end_sooner_for_a_reader() {
+fn busy_slices_end_sooner_for_a_reader() {
     let (revoke, reader) = (Msg::Revoke { object: FILE, seq: 1, keep: None }, Msg::ReaderWaits { object: FILE, seq: 1 });
-    assert_eq!(operations_in_turn(Mode::Shared, std::slice::from_ref(&revoke)), 30);
-    assert_eq!(operations_in_turn(Mode::Exclusive, std::slice::from_ref(&revoke)), 80);
-    assert_eq!(operations_in_turn(Mode::Exclusive, &[revoke, reader]), 30);
+    assert_eq!(operations_in_slice(Mode::Shared, std::slice::from_ref(&revoke)), 30);
+    assert_eq!(operations_in_slice(Mode::Exclusive, std::slice::from_ref(&revoke)), 80);
+    assert_eq!(operations_in_slice(Mode::Exclusive, &[revoke, reader]), 30);
 }
 
 #[test]
-fn writers_keep_turns_for_later_tokens() {
+fn writers_keep_slices_for_later_tokens() {
     let (earlier, later, ms) = (ObjectId::Inode(6), ObjectId::Inode(8), |ms: u64| Instant(ms * 1_000_000));
-    // The columns: the mode of the turn, the awaited token, when that comes, and when the turn ends.
+    // The columns: the mode of the time slice, the awaited token, when that comes, and when the time slice ends.
     let cases = [
         (Mode::Exclusive, later, Some(ms(2)), Instant(2_200_000)),
         (Mode::Exclusive, later, None, ms(8)),
@@ -135,14 +135,14 @@ fn writers_keep_turns_for_later_tokens() {
             holder.pass_time(now);
             holder.receive(MASTER, Msg::Grant { object, mode, seq: 2, open_elsewhere: false, busy: Vec::new() }, &mut out);
         }
-        assert_eq!(out.events.last(), Some(&Event::Turn { object: FILE, until: end }));
-        holder.check_turn(FILE, end, &mut out);
+        assert_eq!(out.events.last(), Some(&Event::TimeSlice { object: FILE, until: end }));
+        holder.check_time_slice(FILE, end, &mut out);
         assert_eq!(out.events.last(), Some(&Event::Revoke { object: FILE, keep: None, generation: 0 }));
     }
 }
 
 #[test]
-fn only_one_slow_operation_prolongs_a_turn() {
+fn only_one_slow_operation_prolongs_a_slice() {
     let (mut holder, mut out) = (after_first_use(Mode::Exclusive), Out::default());
     holder.receive(MASTER, Msg::Revoke { object: FILE, seq: 1, keep: None }, &mut out);
     let runs = |tens: &u64| {
@@ -162,8 +162,8 @@ fn only_readers_get_a_changed_token_whole() {
         }
         holder.receive(MASTER, Msg::Revoke { object: FILE, seq: 1, keep: Some(Mode::Shared) }, &mut out);
         let until = Instant(200_000);
-        holder.check_turn(FILE, until, &mut out);
-        assert_eq!(out.events, [Event::Turn { object: FILE, until }, Event::Revoke { object: FILE, keep, generation: 0 }]);
+        holder.check_time_slice(FILE, until, &mut out);
+        assert_eq!(out.events, [Event::TimeSlice { object: FILE, until }, Event::Revoke { object: FILE, keep, generation: 0 }]);
         holder.flushed(0, FILE, Vec::new(), &mut out);
         assert_eq!((matches!(out.sends[..], [.., (_, Msg::Yield { .. })]), holder.held(FILE)), (has_reader, keep));
     }

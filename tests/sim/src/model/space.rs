@@ -132,7 +132,7 @@ impl State {
 
     fn situation(&self, bug: Option<Bug>) -> Situation {
         let revision = |number| Revision(if bug == Some(Bug::NoRevisions) { 0 } else { number });
-        let (free_space, room_soon) = match self.pool {
+        let (free_space, space_soon) = match self.pool {
             Pool::Empty => (0, 0),
             Pool::Clearing => (0, 16),
             Pool::Scarce => (8, 16),
@@ -144,8 +144,8 @@ impl State {
             entered: revision(self.entered),
             is_withholding: self.is_withholding,
             free_space,
-            room_soon,
-            is_early: free_space < room_soon,
+            space_soon,
+            is_early: free_space < space_soon,
             has_leaving: self.block == Block::Leaving,
             may_recall: !self.is_resting && bug != Some(Bug::NoRecall),
             has_other_use: self.block == Block::OtherUse && !self.is_withholding,

@@ -12,7 +12,7 @@ use super::hash_text;
 use cluster::config::Level;
 use cluster::testing::test_config;
 use cluster::{BlockNo, Config, Epoch, Instant, Layer, MirrorId, NodeId, VecMap, VecSet, View};
-use sld::tokens::holder::{Event, TurnTimes, WaiterId};
+use sld::tokens::holder::{Event, SliceTimes, WaiterId};
 use sld::tokens::message::{Envelope, Msg};
 use sld::tokens::{Step, Tokens};
 use sld::{Extent, Mode, ObjectId};
@@ -29,7 +29,7 @@ const BLOCK: Extent = Extent { start: BlockNo { mirror: MirrorId(1), index: 2 },
 /// The links do not depend on time here. Only the timers of the turns advance a holder's clock.
 const NOW: Instant = Instant(0);
 /// A turn outlasts two pauses among writers, and otherwise one.
-const TURNS: TurnTimes = TurnTimes { pause: PAUSE, brief: PAUSE, long: PAUSE.saturating_mul(2) };
+const TURNS: SliceTimes = SliceTimes { pause: PAUSE, brief: PAUSE, long: PAUSE.saturating_mul(2) };
 const PAUSE: Duration = Duration::from_nanos(1);
 
 /// The limits of a check.
@@ -44,7 +44,7 @@ struct TokenModel {
     /// Number of nodes that die.
     deaths: u8,
     /// The times of the turns.
-    turns: TurnTimes,
+    time_slices: SliceTimes,
     /// Whether each node prefetches the token once.
     prefetches: bool,
     /// Whether the cluster reaches `Level::SHARING` only during the run.
@@ -185,7 +185,7 @@ impl TokenModel {
                         state.has_woken |= woken.is_some();
                     }
                     Event::Disclaimed { .. } => node.cached = node.cached.filter(|cached| cached.asleep.is_none()),
-                    Event::Turn { until, .. } if !self.endless_turns => node.timers.push_back(until),
+                    Event::TimeSlice { until, .. } if !self.endless_turns => node.timers.push_back(until),
                     Event::Unknown { object, seq, keep } => {
                         node.tokens.with(NOW, &mut step, |h, out| h.answer(object, seq, keep, out));
                     }
@@ -238,7 +238,7 @@ impl Model for TokenModel {
         let config = Arc::new(Config { level, ..test_config(self.nodes, 2.min(self.nodes), mirror::REGION_BLOCKS) });
         let nodes = config.nodes.keys().map(|id| {
             let mut tokens = Tokens::new(*id, 8);
-            tokens.holder.take_turns(self.turns);
+            tokens.holder.enable_time_slices(self.time_slices);
             let node = Node {
                 tokens,
                 cached: None,
@@ -337,7 +337,7 @@ impl Model for TokenModel {
             }),
             Action::Timer(id) => self.act(&mut state, id, |node, step| {
                 let Some(until) = node.timers.pop_front() else { return };
-                node.tokens.with(NOW, step, |h, out| h.check_turn(OBJECT, until, out));
+                node.tokens.with(NOW, step, |h, out| h.check_time_slice(OBJECT, until, out));
             }),
             Action::Upgrade => Arc::make_mut(&mut state.config).level = Level::SHARING,
             Action::Done(id) => self.act(&mut state, id, |node, step| {
@@ -430,7 +430,7 @@ impl Model for TokenModel {
             Property::sometimes("a block wakes", |model, state: &State| state.has_woken || model.operations < 2),
             Property::sometimes("a changed token moves whole", |_, state: &State| state.has_yielded),
             Property::sometimes("a turn serves a further operation", |model, state: &State| {
-                state.has_overtaken || model.turns == TurnTimes::NONE || model.operations < 2
+                state.has_overtaken || model.time_slices == SliceTimes::NONE || model.operations < 2
             }),
             Property::sometimes("operations of all nodes are served", |model, state: &State| {
                 u32::from(state.granted) >= model.nodes
@@ -460,7 +460,7 @@ mod tests {
         operations: 2,
         breaks: 0,
         deaths: 0,
-        turns: TURNS,
+        time_slices: TURNS,
         prefetches: false,
         is_upgrading: false,
         endless_turns: false,
@@ -492,7 +492,7 @@ mod tests {
     #[test]
     #[ignore = "takes a while"]
     fn tokens_survive_a_broken_session() {
-        let states = check(TokenModel { breaks: 1, turns: TurnTimes::NONE, ..MODEL });
+        let states = check(TokenModel { breaks: 1, time_slices: SliceTimes::NONE, ..MODEL });
         eprintln!("{states} states");
         assert!(states > 1_000);
     }
