@@ -1,6 +1,6 @@
 //! Says who pays for an inode, and what a commit costs each account.
 //!
-//! The ledger stores [`Who`] and [`Amount`], so their fields never change.
+//! The quota file stores [`Who`] and [`Amount`], so their fields never change.
 //!
 //! Excludes: what a node may spend (`store::shares`), and the limits (`quota`).
 
@@ -67,7 +67,7 @@ impl Amount {
         Amount { blocks: combine(self.blocks, other.blocks), files: combine(self.files, other.files) }
     }
 
-    /// Whether a change adds more than some room. A reduction always fits.
+    /// Whether a change adds more than some space. A reduction always fits.
     pub(crate) fn exceeds(self, free_space: Amount) -> bool {
         self.blocks > free_space.blocks.max(0) || self.files > free_space.files.max(0)
     }

@@ -1,11 +1,12 @@
 //! Quotas for directories, users and groups. Each commit compares its inodes with their old blocks, so no operation has quota code.
 //!
-//! The *ledger* has each account's limit and use, and each node's *share* of the rest. A node spends its share in memory.
+//! The *quota file* has each account's limit and use, and each node's *share* of the rest. A node spends its share in memory.
 //!
 //! Invariants:
-//! - A node spends a share only after the ledger has it durably. So the shares of a dead node cover all that it has spent.
+//! - A node spends a share only after the quota file has it durably. So the shares of a dead node cover all that it has spent.
 //!   They stay reserved until a count, unless another incarnation has the directory for itself.
-//! - A node has a durable *slot* in the ledger while it may have changes that the accounts lack. A dead slot calls for a count.
+//! - A node has a durable *slot* in the quota file while it may have changes that the accounts lack. A dead slot calls for a
+//!   count.
 //! - A commit that lacks a share has no effect. Its operation gets one without tokens, and begins again.
 //!
 //! Excludes: the snapshot for a count, and the notice that recalls shares (both in `node`).
@@ -24,11 +25,11 @@ use crate::error::Result;
 use crate::ops::{FileSystem, StatFs};
 use crate::store::inode::Ino;
 use cluster::BoxFuture;
-use quota_file::Ledger;
+use quota_file::QuotaFile;
 use sld::Mode;
 use std::time::Duration;
 
-/// `df` must answer even while the ledger is out of reach.
+/// `df` must answer even while the quota file is out of reach.
 const STAT_TIME_MAX: Duration = Duration::from_secs(2);
 
 impl FileSystem {
@@ -44,7 +45,7 @@ impl FileSystem {
             if !self.has_quotas() {
                 return Ok(Vec::new());
             }
-            let quota_file = Ledger::open(self, Mode::Shared).await?;
+            let quota_file = QuotaFile::open(self, Mode::Shared).await?;
             let mut all = quota_file.accounts().await?;
             for (who, account) in &mut all {
                 account.limit = Some(quota_file.limit_of(*who, account).await?);
@@ -61,7 +62,7 @@ impl FileSystem {
         change: &'a (dyn Fn(Limit) -> Option<Limit> + Sync),
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let mut quota_file = Ledger::open(self, Mode::Exclusive).await?;
+            let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
             let account = quota_file.account(who).await?;
             let limit = change(quota_file.limit_of(who, &account).await?);
             quota_file.set(who, &Account { limit, ..account }).await?;
@@ -83,7 +84,7 @@ impl FileSystem {
 
     async fn within_quotas(&self, ino: Ino, mut stat: StatFs) -> Result<StatFs> {
         let project = self.for_look_up().inode(ino).await?.project;
-        let quota_file = Ledger::open(self, Mode::Shared).await?;
+        let quota_file = QuotaFile::open(self, Mode::Shared).await?;
         let mut tightest = [u64::MAX; 2];
         for (who, account) in quota_file.chain(project).await? {
             let (limit, used) = (account.limit.unwrap_or_default(), account.used + self.shares.unsettled(who));

@@ -3,7 +3,7 @@
 //! [`AsOf`] shows the blocks of one snapshot, and the ordinary read operations do the rest. It reads past tokens and caches. Only
 //! after a miss does it take an inode's token, so a backup seldom disturbs a writer.
 //!
-//! Excludes: the cut (`sld`), and how a commit keeps old blocks (`store::keep`).
+//! Excludes: the snapshot point (`sld`), and how a commit keeps old blocks (`store::keep`).
 
 mod expire;
 mod space;

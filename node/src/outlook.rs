@@ -13,17 +13,17 @@ const PATIENCE: Duration = Duration::from_millis(300);
 pub(crate) struct Outlook {
     /// The last answer, with the configuration for which it holds.
     known: Mutex<Option<(Arc<Config>, Vec<NodeId>)>>,
-    turn: Arc<tokio::sync::Mutex<()>>,
+    exclusive: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Outlook {
     /// Returns `None` until the first answer exists.
     pub(crate) async fn unhealable(self: &Arc<Self>, host: &dyn Host, config: &Arc<Config>) -> Option<Vec<NodeId>> {
         let is_outdated = self.known.lock().as_ref().is_none_or(|(of, _)| of != config);
-        if is_outdated && let Ok(turn) = self.turn.clone().try_lock_owned() {
+        if is_outdated && let Ok(exclusive) = self.exclusive.clone().try_lock_owned() {
             let (this, config) = (self.clone(), config.clone());
             let job = move || {
-                let (_exclusive, nodes) = (turn, planner::unhealable(&config));
+                let (_exclusive, nodes) = (exclusive, planner::unhealable(&config));
                 *this.known.lock() = Some((config, nodes));
             };
             let _ = tokio::time::timeout(PATIENCE, host.compute(Box::new(job))).await;

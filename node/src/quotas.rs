@@ -191,7 +191,7 @@ impl Node {
             QuotaOrder::Set { subject, bytes, files } => {
                 if self.config().snapshots_of(id).quota_file.is_none() {
                     require_room_to_count(fs).await?;
-                    self.cut_for_count(id, Some(fs.make_ledger().await.context(what)?)).await?;
+                    self.cut_for_count(id, Some(fs.make_quota_file().await.context(what)?)).await?;
                 }
                 // A new project may lie in one whose marking a crash has interrupted. And a count that fails now leaves no border.
                 self.complete_accounts(id, fs, progress).await?;

@@ -240,10 +240,14 @@ mod tests {
     fn only_whole_writes_count() {
         let [old, new] =
             [(1, &b"[1,2,3,4]"[..]), (3, b"[5]")].map(|(number, json)| [heading(number, json).as_bytes(), json].concat());
-        for cut in 0..=new.len() {
-            let sheet = Sheet::of(&[&new[..cut], &old[cut..]].concat());
+        for split in 0..=new.len() {
+            let sheet = Sheet::of(&[&new[..split], &old[split..]].concat());
             let expected = [(0, Sheet::of(&old)), (new.len(), Sheet::Whole(3, b"[5]".into()))];
-            assert_eq!(sheet, expected.into_iter().find(|(at, _)| *at == cut).map_or(Sheet::Torn, |(_, sheet)| sheet), "{cut}");
+            assert_eq!(
+                sheet,
+                expected.into_iter().find(|(at, _)| *at == split).map_or(Sheet::Torn, |(_, sheet)| sheet),
+                "{split}"
+            );
         }
     }
 }

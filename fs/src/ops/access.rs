@@ -33,7 +33,7 @@ const OLD_SECONDS: i64 = 24 * 3600;
 /// Maximum number of inodes whose reads are remembered.
 const PENDING_MAX: usize = 4096;
 /// Maximum number of inodes whose times one call sets.
-const TURN_MAX: usize = 16;
+const BATCH_MAX: usize = 16;
 
 /// When reads change access times.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -138,7 +138,7 @@ impl FileSystem {
             return;
         }
         let ino = access.ino;
-        // A read does not wait for room for dirty data.
+        // A read does not wait for space for dirty data.
         let mut admit = pin!(self.disk().admit());
         let admitted = std::future::poll_fn(|cx| Poll::Ready(matches!(admit.as_mut().poll(cx), Poll::Ready(Ok(()))))).await;
         // A node that waits for the token would also have to wait for the flush of this time.
@@ -163,7 +163,7 @@ impl FileSystem {
     pub fn set_access_times(&self) -> BoxFuture<'_, Vec<Ino>> {
         Box::pin(async move {
             let mut changed = Vec::new();
-            for _ in 0..TURN_MAX {
+            for _ in 0..BATCH_MAX {
                 let Some((ino, access)) = self.accesses.pending.lock().pop_first() else { break };
                 match self.set_due(access).await {
                     Ok(true) => changed.push(ino),
@@ -351,9 +351,9 @@ mod tests {
         assert_eq!(f.fs.attributes(file).await.unwrap().atime, before.atime);
         // Without a change, the access time is that of the read, not that of the call that sets it.
         read_shared(&f, file).await;
-        let turn = (0..100).map(|_| f.fs.now()).max().unwrap();
+        let later = (0..100).map(|_| f.fs.now()).max().unwrap();
         assert_eq!(f.fs.set_access_times().await, [file]);
         let after = f.fs.attributes(file).await.unwrap();
-        assert!(after.atime > after.mtime && after.atime < turn);
+        assert!(after.atime > after.mtime && after.atime < later);
     }
 }

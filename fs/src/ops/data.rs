@@ -8,7 +8,7 @@
 //!   are zeros.
 //! - Bytes beyond the end in the last block can be old. An operation that makes the file grow zeroes them first.
 //! - One operation never removes more than `FREE_MAX` blocks from a file.
-//! - An operation holds no token while it waits for room for dirty data.
+//! - An operation holds no token while it waits for space for dirty data.
 //!
 //! Excludes: where blocks are (`extent`), blocks beyond the end (`beyond`), data that goes before its operation (`early`),
 //! attributes other than size and times, access checks (the kernel makes them).
@@ -73,9 +73,9 @@ impl Terms<'_> {
         }
     }
 
-    /// Call this before changing anything. `barring` has the flags of `chattr` that forbid the change.
-    fn apply(&self, inode: &mut Inode, barring: u32) -> Result<()> {
-        inode.refuse_if(barring)?;
+    /// Call this before changing anything. `forbidding` has the flags of `chattr` that forbid the change.
+    fn apply(&self, inode: &mut Inode, forbidding: u32) -> Result<()> {
+        inode.refuse_if(forbidding)?;
         if !(self.allowed)() {
             return Err(FsError::Disk(sld::DiskError::Lost));
         }

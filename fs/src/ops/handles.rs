@@ -150,8 +150,8 @@ impl FileSystem {
         names
     }
 
-    /// Makes room for more names. Never call this while holding tokens.
-    pub(crate) async fn make_room_for_names(&self) -> Result<()> {
+    /// Makes space for more names. Never call this while holding tokens.
+    pub(crate) async fn make_space_for_names(&self) -> Result<()> {
         let oldest = self.names.lock().oldest();
         if oldest.is_empty() {
             return Ok(());

@@ -120,7 +120,7 @@ mod tests {
             f.file(b"a").await;
             let root = f.fs.root();
             let len = 2500 * BLOCK_SIZE as u64;
-            // Save a file by rename, again and again, on a file system with room for one more copy.
+            // Save a file by rename, again and again, on a file system with space for one more copy.
             for round in 0..4 {
                 let new = f.file(b"new").await;
                 f.fs.write(new, At::Offset(0), Payload::new(0, &[round; 9000]), false).await.unwrap();

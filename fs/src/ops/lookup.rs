@@ -184,8 +184,8 @@ impl FileSystem {
     }
 
     /// Whether an inode holds the accounts of the quotas, and so is no file of a user.
-    pub fn is_ledger(&self, ino: Ino) -> BoxFuture<'_, bool> {
-        Box::pin(async move { self.for_look_up().inode(ino).await.is_ok_and(|inode| inode.is_ledger()) })
+    pub fn is_quota_file(&self, ino: Ino) -> BoxFuture<'_, bool> {
+        Box::pin(async move { self.for_look_up().inode(ino).await.is_ok_and(|inode| inode.is_quota_file()) })
     }
 
     /// One of an inode's paths, relative to the root directory and without a leading slash. Returns `None` if the inode has

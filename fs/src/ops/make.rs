@@ -162,7 +162,7 @@ impl FileSystem {
         mode: u32,
         now: Time,
     ) -> Result<(Inode, TokenSet)> {
-        work.inode(parent)?.refuse_if(self.barring(IMMUTABLE))?;
+        work.inode(parent)?.refuse_if(self.forbidding(IMMUTABLE))?;
         let is_directory = kind == FileKind::Directory;
         // Spread directories over the mirrors, and keep files near their directory.
         let near = if is_directory { None } else { Some(parent.block()) };

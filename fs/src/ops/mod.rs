@@ -385,7 +385,7 @@ impl FileSystem {
     }
 
     /// Those of some flags of `chattr` that keep the caller from changing a name.
-    fn barring(&self, flags: u32) -> u32 {
+    fn forbidding(&self, flags: u32) -> u32 {
         if self.is_restore() { 0 } else { flags }
     }
 
@@ -425,7 +425,7 @@ impl FileSystem {
         Ok((tokens, self.load(Source::disk(self.disk()), ino).await?))
     }
 
-    /// Waits for room for dirty data, takes an inode's exclusive token, and loads the inode.
+    /// Waits for space for dirty data, takes an inode's exclusive token, and loads the inode.
     pub(crate) async fn load_to_change(&self, ino: Ino) -> Result<(TokenSet, Inode)> {
         self.disk.admit().await?;
         let tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;

@@ -32,7 +32,8 @@ pub struct Twin {
     pub bytes: Bytes,
     /// From this offset on, the kernel may have zeroed the page since, because another node truncated the file there. So
     /// zeros from here on do not count as changes by a program.
-    pub cut: usize,
+    #[serde(rename = "cut")]
+    pub truncated_at: usize,
     /// Earlier contents of the page, if a write-back of it was lost. Where the file has these bytes (again), the page is written
     /// even without a new change. A program that gets the error stores the same bytes once more, and those equal the twin.
     pub lost: Option<Bytes>,
@@ -41,7 +42,7 @@ pub struct Twin {
 impl Twin {
     /// The twin of a page that nothing has touched.
     pub fn new(bytes: Bytes) -> Self {
-        Twin { bytes, cut: BLOCK_SIZE, lost: None }
+        Twin { bytes, truncated_at: BLOCK_SIZE, lost: None }
     }
 
     /// Applies the changes that programs have made in the page `new` to `old`, the current contents of the file.
@@ -52,7 +53,7 @@ impl Twin {
         for (at, _) in before.iter().enumerate().take(merged.len()).filter(|(at, before)| old[*at] == **before) {
             merged[at] = new[at];
         }
-        for (at, merged) in merged.iter_mut().enumerate().skip(self.cut).filter(|(at, _)| new[*at] == 0) {
+        for (at, merged) in merged.iter_mut().enumerate().skip(self.truncated_at).filter(|(at, _)| new[*at] == 0) {
             *merged = old[at];
         }
         Bytes::from(merged)
@@ -236,7 +237,7 @@ mod tests {
 
     #[test]
     fn zeros_after_truncation_are_not_stores() {
-        let twin = Twin { cut: 3, ..Twin::new(Bytes::from_static(b"aaaaaa")) };
+        let twin = Twin { truncated_at: 3, ..Twin::new(Bytes::from_static(b"aaaaaa")) };
         assert_eq!(twin.merge(b"\0ab\0Sa", b"......"), Bytes::from_static(b"\0.b.S."));
     }
 

@@ -6,7 +6,7 @@
 //!
 //! Excludes: the choice of the directories (`trees`).
 
-use super::trees::{Fetched, HEAD_BLOCKS, Need, Place, Wave};
+use super::trees::{Fetched, HEAD_BLOCKS, Need, Place, PrefetchBatch};
 use super::{FileSystem, Work};
 use crate::error::Result;
 use crate::store::directory::{self, Entry, SLOT_MAX};
@@ -17,9 +17,9 @@ use cluster::{BlockNo, BoxFuture};
 use sld::{Mode, ObjectId};
 use std::time::Duration;
 
-/// The time after which the prefetch gives up a wave.
-const WAVE_TIME: Duration = Duration::from_secs(3);
-/// The prefetch stops if other nodes take back this many tokens during one wave.
+/// The time after which the prefetch gives up a batch.
+const BATCH_TIME: Duration = Duration::from_secs(3);
+/// The prefetch stops if other nodes take back this many tokens during one batch.
 const CONTENTION_MAX: u64 = 4;
 /// The number of entries that one miss prefetches.
 const AHEAD: usize = 64;
@@ -76,25 +76,25 @@ impl FileSystem {
         Box::pin(async move {
             let fs = self.for_look_up();
             loop {
-                let wave = self.trees.wave().await;
+                let batch = self.trees.batch().await;
                 let before = self.disk.contention();
-                let fetched = tokio::time::timeout(WAVE_TIME, fs.fetch_wave(&wave)).await.ok().and_then(Result::ok);
-                self.trees.fetched(&wave, fetched.filter(|_| self.disk.contention() - before < CONTENTION_MAX));
+                let fetched = tokio::time::timeout(BATCH_TIME, fs.fetch_batch(&batch)).await.ok().and_then(Result::ok);
+                self.trees.fetched(&batch, fetched.filter(|_| self.disk.contention() - before < CONTENTION_MAX));
                 tokio::task::yield_now().await;
             }
         })
     }
 
-    async fn fetch_wave(&self, wave: &Wave) -> Result<Fetched> {
-        let dirs: Vec<Ino> = wave.places.iter().map(|(dir, _)| *dir).collect();
+    async fn fetch_batch(&self, batch: &PrefetchBatch) -> Result<Fetched> {
+        let dirs: Vec<Ino> = batch.places.iter().map(|(dir, _)| *dir).collect();
         let mut fetched = Fetched { cold: self.fetch_inodes(&dirs, Mode::Shared).await?, ..Fetched::default() };
         let mut inodes = Vec::new();
-        for &place in &wave.places {
-            let free_space = wave.names_max.saturating_sub(fetched.names);
+        for &place in &batch.places {
+            let free_space = batch.names_max.saturating_sub(fetched.names);
             // The directory may be gone or damaged. The program finds that out by itself.
             let names = if free_space > 0 { self.names_from(place, free_space).await.unwrap_or_default() } else { Vec::new() };
             let entries = names.iter().flat_map(|name| name.candidates.last());
-            let is_needed = |entry: &&Entry| wave.need > Need::Names || entry.kind == FileKind::Directory;
+            let is_needed = |entry: &&Entry| batch.need > Need::Names || entry.kind == FileKind::Directory;
             inodes.extend(entries.clone().filter(is_needed).map(|entry| entry.ino));
             fetched.names += names.len();
             fetched.next.extend(entries.filter(|entry| entry.kind == FileKind::Directory).map(|entry| ((entry.ino, 0), false)));
@@ -103,8 +103,8 @@ impl FileSystem {
             }
         }
         fetched.cold +=
-            self.fetch_inodes(&inodes, if wave.need == Need::Removal { Mode::Exclusive } else { Mode::Shared }).await?;
-        if wave.need == Need::Data {
+            self.fetch_inodes(&inodes, if batch.need == Need::Removal { Mode::Exclusive } else { Mode::Shared }).await?;
+        if batch.need == Need::Data {
             let mut blocks = Vec::new();
             for ino in inodes {
                 blocks.extend(self.missing_head(ino).await.unwrap_or_default());

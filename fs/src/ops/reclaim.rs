@@ -30,8 +30,8 @@ use tokio::time::timeout;
 
 /// Approximate maximum number of blocks that an operation frees together with their inode.
 pub(crate) const FREE_MAX: usize = 512;
-/// Number of operations in one turn of a job.
-const TURN_OPERATIONS: usize = 4;
+/// Number of operations in one batch of a job.
+const BATCH_OPERATIONS: usize = 4;
 const SHARE: Share = Share { factor: 6, pause_max: PORTION };
 /// Queue length at which a caller that adds a job must also run one.
 const JOBS_MAX: usize = 1024;
@@ -59,13 +59,13 @@ enum Job {
     Tail(Ino),
 }
 
-/// The result of a turn.
+/// The result of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Turn {
+enum Batch {
     /// The queue was empty.
     Idle,
     Finished,
-    /// This inode needs more turns.
+    /// This inode needs more batches.
     Unfinished(Ino),
 }
 
@@ -147,7 +147,7 @@ impl FileSystem {
     pub fn free_removed(&self) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             let mut any = false;
-            while self.free_next(TURN_OPERATIONS).await != Turn::Idle {
+            while self.free_next(BATCH_OPERATIONS).await != Batch::Idle {
                 any = true;
             }
             any
@@ -163,7 +163,7 @@ impl FileSystem {
                 let fs = self.clone();
                 let _ = timeout(STEP_TIME_MAX, tokio::spawn(async move { fs.let_go(true).await })).await;
             }
-            while timeout(STEP_TIME_MAX, self.free_next(1)).await.is_ok_and(|turn| turn != Turn::Idle) {}
+            while timeout(STEP_TIME_MAX, self.free_next(1)).await.is_ok_and(|batch| batch != Batch::Idle) {}
         })
     }
 
@@ -182,11 +182,11 @@ impl FileSystem {
             let mut is_busy = true;
             loop {
                 let mut pace = Pace::new(SHARE, Some(self.activity()));
-                match self.free_next(if is_busy { 1 } else { TURN_OPERATIONS }).await {
-                    Turn::Idle => return,
-                    Turn::Finished => {}
-                    Turn::Unfinished(ino) => {
-                        // Otherwise the frees would fill the write-behind, and programs would wait for room there.
+                match self.free_next(if is_busy { 1 } else { BATCH_OPERATIONS }).await {
+                    Batch::Idle => return,
+                    Batch::Finished => {}
+                    Batch::Unfinished(ino) => {
+                        // Otherwise the frees would fill the write-behind, and programs would wait for space there.
                         let _ = timeout(MOMENT, self.disk().flush_quietly(&[FlushTarget::Object(ino.object())])).await;
                         is_busy = pace.give_way(self.activity()).await;
                     }
@@ -195,23 +195,23 @@ impl FileSystem {
         })
     }
 
-    /// Gives the first job a turn. If the job needs more, it goes to the end of the queue.
-    async fn free_next(&self, operations: usize) -> Turn {
+    /// Gives the first job a batch. If the job needs more, it goes to the end of the queue.
+    async fn free_next(&self, operations: usize) -> Batch {
         if self.removed.jobs.lock().is_empty() {
-            return Turn::Idle;
+            return Batch::Idle;
         }
         let _owner = self.removed.owner.lock().await;
         let first = self.removed.jobs.lock().front().copied();
         // Another task may have finished the job meanwhile.
-        let Some(job @ (Job::Inode(ino) | Job::Tail(ino))) = first else { return Turn::Finished };
+        let Some(job @ (Job::Inode(ino) | Job::Tail(ino))) = first else { return Batch::Finished };
         let is_finished = self.free(job, operations).await;
         let mut jobs = self.removed.jobs.lock();
         jobs.pop_front();
         if is_finished {
-            return Turn::Finished;
+            return Batch::Finished;
         }
         jobs.push_back(job);
-        Turn::Unfinished(ino)
+        Batch::Unfinished(ino)
     }
 
     /// Runs at most `operations` operations of a job. Returns false if the job needs more.

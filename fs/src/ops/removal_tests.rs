@@ -163,7 +163,7 @@ async fn oversized_reservations_allocate_nothing() {
     f.disk.record();
     assert_eq!(f.fs.allocate(second, Allocate::Reserve, 0, size, false).await, Err(FsError::NoSpace));
     assert_eq!((f.disk_free().await, f.disk.recorded().len()), (free - 1, 0), "it was refused before anything was reserved");
-    // The check does not count blocks that the file has already. Removed files make room.
+    // The check does not count blocks that the file has already. Removed files make space.
     f.fs.allocate(file, Allocate::Reserve, 0, size + BLOCK_SIZE as u64, false).await.unwrap();
     f.unlink(b"f").await;
     f.fs.allocate(second, Allocate::Reserve, 0, size, false).await.unwrap();

@@ -71,7 +71,7 @@ impl FileSystem {
                 (None, Some(_)) => false,
             };
             for ino in winner.into_iter().chain([parent]) {
-                work.inode(ino)?.refuse_if(self.barring(IMMUTABLE | APPEND_ONLY))?;
+                work.inode(ino)?.refuse_if(self.forbidding(IMMUTABLE | APPEND_ONLY))?;
             }
             match (is_directory, directory) {
                 (true, false) => return Err(FsError::IsDirectory),

@@ -37,8 +37,8 @@ const CREDIT_MAX: i64 = 4096;
 const GAIN: i64 = 8;
 /// The prefetch rests after it has found this many names in a row in memory.
 const WARM_MAX: usize = 1024;
-/// Minimum and maximum number of names in a wave.
-const WAVE: (i64, i64) = (32, 512);
+/// Minimum and maximum number of names in a batch.
+const BATCH_NAMES: (i64, i64) = (32, 512);
 /// The prefetch reads this many blocks of a file. The read-ahead of streams takes over from there.
 pub(super) const HEAD_BLOCKS: u64 = 32;
 
@@ -159,23 +159,23 @@ impl Walk {
     fn is_due(&self) -> bool {
         // A listing fetches the attributes of its own directory.
         let is_useful = self.descends() || self.need > Need::Attributes;
-        is_useful && !self.is_stopped && self.warm < WARM_MAX && self.credit >= WAVE.0 && !self.todo.is_empty()
+        is_useful && !self.is_stopped && self.warm < WARM_MAX && self.credit >= BATCH_NAMES.0 && !self.todo.is_empty()
     }
 }
 
 /// The next piece of work for the prefetch.
 #[derive(Debug)]
-pub(super) struct Wave {
+pub(super) struct PrefetchBatch {
     walk: u64,
     pub(super) need: Need,
     pub(super) places: Vec<Place>,
     pub(super) names_max: usize,
 }
 
-/// The result of a wave.
+/// The result of a batch.
 #[derive(Debug, Default)]
 pub(super) struct Fetched {
-    /// The subdirectories that the wave has found, and the places where it has stopped (true), in the order of a walk.
+    /// The subdirectories that the batch has found, and the places where it has stopped (true), in the order of a walk.
     pub(super) next: Vec<(Place, bool)>,
     pub(super) names: usize,
     /// The number of inodes and blocks that were not at hand.
@@ -316,31 +316,31 @@ impl Trees {
         });
     }
 
-    pub(super) fn try_wave(&self) -> Option<Wave> {
+    pub(super) fn try_batch(&self) -> Option<PrefetchBatch> {
         let mut walks = self.walks.lock();
         let walk = walks.iter_mut().filter(|walk| walk.is_due()).max_by_key(|walk| walk.credit)?;
         let cost = if walk.need == Need::Data { 4 } else { 1 };
-        let names_max = (walk.credit / cost).clamp(WAVE.0, WAVE.1) as usize;
+        let names_max = (walk.credit / cost).clamp(BATCH_NAMES.0, BATCH_NAMES.1) as usize;
         let places = walk.todo.drain(..walk.todo.len().min(names_max / 4)).collect();
-        Some(Wave { walk: walk.number, need: walk.need, places, names_max })
+        Some(PrefetchBatch { walk: walk.number, need: walk.need, places, names_max })
     }
 
-    pub(super) async fn wave(&self) -> Wave {
+    pub(super) async fn batch(&self) -> PrefetchBatch {
         loop {
-            match self.try_wave() {
-                Some(wave) => return wave,
+            match self.try_batch() {
+                Some(batch) => return batch,
                 None => self.is_due.notified().await,
             }
         }
     }
 
-    /// Ends a wave. `None` stops the prefetch for its walk.
-    pub(super) fn fetched(&self, wave: &Wave, fetched: Option<Fetched>) {
+    /// Ends a batch. `None` stops the prefetch for its walk.
+    pub(super) fn fetched(&self, batch: &PrefetchBatch, fetched: Option<Fetched>) {
         let mut walks = self.walks.lock();
-        let Some(walk) = walks.iter_mut().find(|walk| (walk.number, walk.need) == (wave.walk, wave.need)) else { return };
+        let Some(walk) = walks.iter_mut().find(|walk| (walk.number, walk.need) == (batch.walk, batch.need)) else { return };
         let Some(fetched) = fetched else { return walk.is_stopped = true };
         walk.credit -= fetched.cold as i64;
-        walk.warm = if fetched.cold > 0 { 0 } else { walk.warm + fetched.names + wave.places.len() };
+        walk.warm = if fetched.cold > 0 { 0 } else { walk.warm + fetched.names + batch.places.len() };
         for (place, is_rest) in fetched.next.into_iter().rev() {
             if is_rest {
                 walk.todo.push_front(place);
@@ -389,7 +389,7 @@ mod tests {
             if is_cold {
                 trees.missed(Ino(2), Need::Attributes);
             }
-            assert_eq!(trees.try_wave().is_some(), is_due, "{dirs:?} {is_cold}");
+            assert_eq!(trees.try_batch().is_some(), is_due, "{dirs:?} {is_cold}");
         }
     }
 
@@ -397,18 +397,18 @@ mod tests {
     fn only_removers_of_directories_get_exclusive_tokens() {
         let trees = walked(&[2, 3]);
         trees.missed(Ino(3), Need::Removal);
-        assert_eq!(trees.try_wave().unwrap().need, Need::Attributes);
+        assert_eq!(trees.try_batch().unwrap().need, Need::Attributes);
         trees.removed(Ino(2));
         trees.missed(Ino(3), Need::Removal);
-        let wave = trees.try_wave().unwrap();
-        assert_eq!((wave.need, wave.places), (Need::Removal, vec![(Ino(3), 0)]));
+        let batch = trees.try_batch().unwrap();
+        assert_eq!((batch.need, batch.places), (Need::Removal, vec![(Ino(3), 0)]));
         trees.removed(Ino(3));
-        assert!(trees.try_wave().is_none(), "the root may belong to an earlier `ls`");
+        assert!(trees.try_batch().is_none(), "the root may belong to an earlier `ls`");
         trees.opened(Ino(4), Ino(1), 0);
-        let wave = trees.try_wave().unwrap();
-        assert_eq!((wave.need, wave.places), (Need::Removal, vec![(Ino(4), 0), (Ino(1), 0)]));
+        let batch = trees.try_batch().unwrap();
+        assert_eq!((batch.need, batch.places), (Need::Removal, vec![(Ino(4), 0), (Ino(1), 0)]));
         trees.opened(Ino(5), Ino(1), 0);
-        assert_eq!(trees.try_wave().unwrap().need, Need::Attributes, "4 has stayed");
+        assert_eq!(trees.try_batch().unwrap().need, Need::Attributes, "4 has stayed");
     }
 
     #[test]
@@ -417,10 +417,10 @@ mod tests {
         trees.missed(Ino(3), Need::Attributes);
         trees.listing(Ino(3)).count = 1_000_000;
         let mut total = 0;
-        while let Some(wave) = trees.try_wave() {
-            total += wave.names_max;
+        while let Some(batch) = trees.try_batch() {
+            total += batch.names_max;
             let next = vec![((Ino(total as u64), 0), false)];
-            trees.fetched(&wave, Some(Fetched { next, names: wave.names_max, cold: wave.names_max }));
+            trees.fetched(&batch, Some(Fetched { next, names: batch.names_max, cold: batch.names_max }));
         }
         assert_eq!(total, CREDIT_MAX as usize);
     }

@@ -164,17 +164,17 @@ pub(crate) struct Work<'a> {
 }
 
 impl FileSystem {
-    /// Waits until there is room for a change, and takes the tokens for the next attempt.
+    /// Waits until there is space for a change, and takes the tokens for the next attempt.
     pub(crate) async fn begin(&self, locks: &mut Locks) -> Result<Work<'_>> {
-        // An operation that has kept tokens got its room before, and must not wait for the disks now.
+        // An operation that has kept tokens got its space before, and must not wait for the disks now.
         if locks.kept.is_none() {
             self.disk.admit().await?;
-            self.make_room_for_names().await?;
+            self.make_space_for_names().await?;
         }
         self.begin_read(locks).await
     }
 
-    /// Like `begin`, for a removal, the collector, a repair or the ledger. No quota refuses their changes.
+    /// Like `begin`, for a removal, the collector, a repair or the quota file. No quota refuses their changes.
     pub(crate) async fn begin_for(&self, duty: Duty, locks: &mut Locks) -> Result<Work<'_>> {
         let mut work = self.begin(locks).await?;
         work.tx.set_duty(duty);

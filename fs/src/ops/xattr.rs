@@ -313,7 +313,7 @@ pub(super) async fn change_attributes(
     let mut attributes = all(tx.source(), inode).await?;
     change(inode, &mut attributes)?;
     inode.flags = flags_for(inode, &attributes);
-    let (inline, stream) = place(&attributes, inode.attributes_room(tx.features()));
+    let (inline, stream) = place(&attributes, inode.attributes_space(tx.features()));
     if stream.len() > ATTRIBUTE_BLOCKS_MAX * STREAM_LEN {
         return Err(FsError::NoSpace);
     }

@@ -1,8 +1,9 @@
 //! Counts the use of all accounts in a snapshot, while programs write.
 //!
-//! The nodes keep their changes after the cut apart. So each account is the count plus these changes, and a repeated count is harmless.
+//! The nodes keep their changes after the snapshot point apart. So each account is the count plus these changes, and a repeated
+//! count is harmless.
 
-use super::quota_file::{Account, Ledger};
+use super::quota_file::{Account, QuotaFile};
 use crate::charges::{Amount, Payer, Who};
 use crate::error::{FsError, Result};
 use crate::ops::FileSystem;
@@ -19,20 +20,20 @@ use std::collections::BTreeMap;
 impl FileSystem {
     /// The incarnations whose changes the accounts may lack. One that has ended calls for a count.
     pub fn open_slots(&self) -> BoxFuture<'_, Result<Vec<Life>>> {
-        Box::pin(async move { Ledger::open(self, Mode::Shared).await?.slots().await })
+        Box::pin(async move { QuotaFile::open(self, Mode::Shared).await?.slots().await })
     }
 
-    /// Makes the ledger call for a count.
+    /// Makes the quota file call for a count.
     pub fn call_for_count(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            let mut quota_file = Ledger::open(self, Mode::Exclusive).await?;
+            let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
             quota_file.call_for_count().await?;
             quota_file.save().await
         })
     }
 
-    /// Corrects all accounts by a snapshot of the origin `Count`. `had_ended` says which incarnations had ended before its cut.
-    /// Their shares become free, and their slots among `slots` close.
+    /// Corrects all accounts by a snapshot of the origin `Count`. `had_ended` says which incarnations had ended before its
+    /// snapshot point. Their shares become free, and their slots among `slots` close.
     ///
     /// # Errors
     /// `Again` if the snapshot is gone; `NoSpace`; those of the disk.
@@ -44,22 +45,22 @@ impl FileSystem {
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            // Afterwards the nodes have only changes that came after the cut.
+            // Afterwards the nodes have only changes that came after the snapshot point.
             self.recall_shares().await?;
             let (mut sums, mut accounts) = (BTreeMap::new(), BTreeMap::new());
             for (payer, amount) in self.sum_inodes(snapshot, progress).await? {
                 let projects =
-                    Ledger::open(self, Mode::Shared).await?.chain(payer.project).await?.into_iter().map(|(who, _)| who);
+                    QuotaFile::open(self, Mode::Shared).await?.chain(payer.project).await?.into_iter().map(|(who, _)| who);
                 for who in projects.chain([Who::User(payer.uid), Who::Group(payer.gid)]) {
                     sums.entry(who).and_modify(|sum| *sum = *sum + amount).or_insert(amount);
                 }
             }
             accounts.extend(
-                Ledger::open(self, Mode::Shared).await?.accounts().await?.into_iter().map(|(who, _)| (who, Amount::ZERO)),
+                QuotaFile::open(self, Mode::Shared).await?.accounts().await?.into_iter().map(|(who, _)| (who, Amount::ZERO)),
             );
             accounts.extend(sums);
             for some in Vec::from_iter(accounts).chunks(REQUEST_INODES) {
-                let mut quota_file = Ledger::open(self, Mode::Exclusive).await?;
+                let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
                 if self.disk().snapshots().counting() != Some(snapshot.number) {
                     return Err(FsError::Again);
                 }
@@ -76,7 +77,7 @@ impl FileSystem {
                 }
                 quota_file.save().await?;
             }
-            let mut quota_file = Ledger::open(self, Mode::Exclusive).await?;
+            let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
             let closing = if planted::is(Bug::ClosesLaterSlots) { quota_file.slots().await? } else { slots.to_vec() };
             for slot in closing.into_iter().filter(|slot| had_ended(*slot) || planted::is(Bug::ClosesLaterSlots)) {
                 quota_file.set_slot(slot, false).await?;

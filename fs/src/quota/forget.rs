@@ -1,10 +1,11 @@
-//! Removes the accounts of projects that no inode names any more, so that the ledger does not grow with each removed directory.
+//! Removes the accounts of projects that no inode names any more, so that the quota file does not grow with each removed
+//! directory.
 //!
 //! Invariants:
 //! - An account stays while a snapshot has its directory, because a restore brings the quota back.
 //! - The account with the highest number stays. So no number returns, and no fence of a tenancy meets a new project.
 
-use super::quota_file::{Account, Ledger};
+use super::quota_file::{Account, QuotaFile};
 use crate::charges::{Amount, Who};
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, load_even_removed};
@@ -57,7 +58,7 @@ impl FileSystem {
     pub fn forget_projects<'a>(&'a self, dead: &'a BTreeSet<u32>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             loop {
-                let mut quota_file = Ledger::open(self, Mode::Exclusive).await?;
+                let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
                 let unused = unused(quota_file.accounts().await?).into_iter().map(|(id, _)| id);
                 let some = Vec::from_iter(unused.filter(|id| dead.contains(id)).take(PORTION));
                 if some.is_empty() {

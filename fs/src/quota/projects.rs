@@ -2,7 +2,7 @@
 //!
 //! A walk marks each directory before it lists it. So new inodes inherit the mark, and a rename can hide a name only for one pass.
 
-use super::quota_file::{Account, Ledger, Project};
+use super::quota_file::{Account, Project, QuotaFile};
 use crate::charges::{DEPTH_MAX, Who};
 use crate::error::{FsError, Result};
 use crate::ops::{Detail, FileSystem, Locks};
@@ -103,7 +103,7 @@ impl FileSystem {
         Box::pin(async move {
             let inode = self.inode(dir).await?;
             self.require_no_tenant(inode.project)?;
-            let mut quota_file = Ledger::open(self, Mode::Exclusive).await?;
+            let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
             let mut inner_depth = 0;
             let mut id = 1;
             for (who, _) in quota_file.accounts().await? {
@@ -134,7 +134,7 @@ impl FileSystem {
     }
 
     async fn change_project(&self, id: u32, change: &(dyn Fn(&mut Account, &mut Project) + Sync)) -> Result<()> {
-        let mut quota_file = Ledger::open(self, Mode::Exclusive).await?;
+        let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
         let mut account = quota_file.account(Who::Project(id)).await?;
         let mut project = account.project.ok_or(FsError::Stale)?;
         let parent = project.parent;
@@ -251,7 +251,7 @@ impl FileSystem {
         }
         while !is_own && self.mark_tree(dir, &mut marking, &mut |_, _, _| {}).await? {}
         for inner in marking.inner {
-            let chain = Ledger::open(self, Mode::Shared).await?.chain(to).await?;
+            let chain = QuotaFile::open(self, Mode::Shared).await?.chain(to).await?;
             // Projects must not nest in a circle, or too deeply.
             let may_move = chain.len() < DEPTH_MAX / 2 && chain.iter().all(|(who, _)| *who != Who::Project(inner));
             let adopt = |_: &mut Account, inner: &mut Project| {

@@ -6,7 +6,7 @@ use crate::charges::{Amount, DEPTH_MAX, Who};
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, Locks, Work};
 use crate::store::btree;
-use crate::store::inode::{FileKind, Ino, Inode, LEDGER, Parent};
+use crate::store::inode::{FileKind, Ino, Inode, Parent, QUOTA_FILE};
 use crate::store::transaction::Duty;
 use crate::upkeep::check::damage;
 use crate::upkeep::repair::IsWhole;
@@ -54,14 +54,14 @@ pub struct Account {
     pub used: Amount,
     /// How much each node may add to that.
     pub(super) shares: Vec<(Life, Amount)>,
-    /// The part of the use that has changed after the cut of a count.
+    /// The part of the use that has changed after the snapshot point of a count.
     pub(super) recent: (SnapshotPoint, Amount),
     /// The directory, if the account is that of a project below the root.
     pub project: Option<Project>,
 }
 
-/// The ledger under its token.
-pub(super) struct Ledger<'a> {
+/// The quota file under its token.
+pub(super) struct QuotaFile<'a> {
     work: Work<'a>,
     inode: Inode,
     /// This node's incarnation when it got the token.
@@ -69,34 +69,35 @@ pub(super) struct Ledger<'a> {
 }
 
 impl FileSystem {
-    /// Makes a ledger that calls for a count. A cut must then switch it on.
-    pub fn make_ledger(&self) -> BoxFuture<'_, Result<Ino>> {
+    /// Makes a quota file that calls for a count. A snapshot point must then switch it on.
+    pub fn make_quota_file(&self) -> BoxFuture<'_, Result<Ino>> {
         Box::pin(async move {
             let mut work = self.begin_for(Duty::Bare, &mut Locks::new([])).await?;
             let ino = Ino(work.tx.alloc(Some(self.root().block()), 1).await?.start.pack());
             let _adopted = self.disk().adopt(ino.object());
-            let mut quota_file = Ledger { work, inode: self.empty_ledger(ino), life: self.disk().life() };
+            let mut quota_file = QuotaFile { work, inode: self.empty_quota_file(ino), life: self.disk().life() };
             quota_file.call_for_count().await?;
             quota_file.save().await.map(|()| ino)
         })
     }
 
-    fn empty_ledger(&self, ino: Ino) -> Inode {
+    fn empty_quota_file(&self, ino: Ino) -> Inode {
         // The check expects nothing of the values in the tree of a link.
         let mut inode = Inode::new(ino, self.next_generation(), FileKind::Symlink.mode_bits(), 0, 0, self.now());
-        inode.flags = LEDGER;
+        inode.flags = QUOTA_FILE;
         inode.add_record(Parent { dir: ino.0, hash: 0, seq: 0 }, b"quotas");
         inode.make_tree();
         inode
     }
 
-    /// Replaces the damaged blocks of the ledger by empty ones. A count restores the use of their accounts, but not the limits.
-    pub(crate) async fn mend_ledger(&self, ino: Ino, is_whole: IsWhole<'_>) -> Result<()> {
+    /// Replaces the damaged blocks of the quota file by empty ones. A count restores the use of their accounts, but not the
+    /// limits.
+    pub(crate) async fn mend_quota_file(&self, ino: Ino, is_whole: IsWhole<'_>) -> Result<()> {
         loop {
             let mut work = self.begin_for(Duty::Bare, &mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
             let mut inode = match damage(self.load(work.tx.source(), ino).await)? {
                 Err(error @ FsError::TooNew(_)) => return Err(error),
-                loaded => loaded.unwrap_or_else(|_| self.empty_ledger(ino)),
+                loaded => loaded.unwrap_or_else(|_| self.empty_quota_file(ino)),
             };
             let replaced = btree::mend(&mut work.tx, &mut inode, After::Block(ino.block())).await?;
             inode.write(&mut work.tx, &[]);
@@ -110,21 +111,21 @@ impl FileSystem {
         }
     }
 
-    pub(super) async fn flush_ledger(&self, quota_file: Ino, life: Life) -> Result<()> {
+    pub(super) async fn flush_quota_file(&self, quota_file: Ino, life: Life) -> Result<()> {
         self.disk().flush_quietly(&[FlushTarget::Object(quota_file.object())]).await?;
         // A loss of expendable blocks causes no error.
         if self.disk().life() == life { Ok(()) } else { Err(DiskError::Lost.into()) }
     }
 }
 
-impl<'a> Ledger<'a> {
+impl<'a> QuotaFile<'a> {
     pub(super) async fn open(fs: &'a FileSystem, mode: Mode) -> Result<Self> {
         let ino = Ino(fs.disk().snapshots().quota_file.ok_or(FsError::Invalid("the file system has no quotas"))?);
         let mut locks = Locks::new([(ino.object(), mode)]);
         let mut work = if mode == Mode::Shared { fs.begin_read(&mut locks).await? } else { fs.begin(&mut locks).await? };
         work.tx.set_duty(Duty::Bare);
         let inode = fs.load(work.tx.source(), ino).await?;
-        Ok(Ledger { work, inode, life: fs.disk().life() })
+        Ok(QuotaFile { work, inode, life: fs.disk().life() })
     }
 
     fn decode<T: DeserializeOwned>(&self, value: &[u8]) -> Result<T> {
@@ -217,11 +218,11 @@ impl<'a> Ledger<'a> {
         self.work.commit_expendable().await.map(drop)
     }
 
-    /// Commits the changes, and makes the ledger durable.
+    /// Commits the changes, and makes the quota file durable.
     pub(super) async fn save(self) -> Result<()> {
         let (fs, ino, life) = (self.work.fs, self.ino(), self.life);
         self.commit().await?;
-        fs.flush_ledger(ino, life).await
+        fs.flush_quota_file(ino, life).await
     }
 
     pub(super) fn ino(&self) -> Ino {

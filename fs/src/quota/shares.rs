@@ -1,8 +1,8 @@
-//! Gets shares for this node from the ledger, settles its changes, and returns the rest.
+//! Gets shares for this node from the quota file, settles its changes, and returns the rest.
 //!
 //! Excludes: how a commit spends them (`store::shares`).
 
-use super::quota_file::{Account, Ledger, Limit};
+use super::quota_file::{Account, Limit, QuotaFile};
 use crate::charges::{Amount, Demand, Transfer, Who};
 use crate::error::{FsError, Result};
 use crate::ops::FileSystem;
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 /// The largest share that a node takes in advance: 1 GiB, and as many files as that holds.
 const SHARE_MAX: i64 = 1 << 18;
-/// Stands for the room below no limit.
+/// Stands for the space below no limit.
 const ENDLESS: i64 = i64::MAX / 2;
 /// The maximum number of shares of one account. More would not fit into its value.
 const SHARES_MAX: usize = 36;
@@ -48,8 +48,8 @@ impl Account {
         self.shares.extract_if(.., |(holder, _)| *holder == life).next().map(|(_, share)| share - unsettled.all)
     }
 
-    /// Gives a node a share, and returns the node's room. That is less than it needs if the account lacks the rest. It is negative
-    /// above the limit, so that removals make no room before they reach the limit.
+    /// Gives a node a share, and returns the node's space. That is less than it needs if the account lacks the rest. It is
+    /// negative above the limit, so that removals make no space before they reach the limit.
     fn grant(&mut self, life: Life, limit: Limit, need: Amount, nodes: i64) -> Amount {
         if self.shares.len() >= SHARES_MAX && limit != Limit::default() {
             return Amount { blocks: -ENDLESS, files: -ENDLESS };
@@ -65,10 +65,10 @@ impl Account {
     }
 }
 
-/// The result of one visit to the ledger.
+/// The result of one visit to the quota file.
 enum Visit {
     Covered,
-    /// These accounts lack room. The flag says whether they would have it without the shares of other nodes.
+    /// These accounts lack space. The flag says whether they would have it without the shares of other nodes.
     Short(Vec<Who>, bool),
 }
 
@@ -96,7 +96,7 @@ impl FileSystem {
     pub(crate) async fn refill(&self, demand: &Demand) -> Result<()> {
         let (mut recalls, mut has_freed) = (0, false);
         loop {
-            let (accounts, is_taken) = match self.visit_ledger(demand).await {
+            let (accounts, is_taken) = match self.visit_quota_file(demand).await {
                 Ok(Visit::Covered) => return Ok(()),
                 Ok(Visit::Short(accounts, is_taken)) => (accounts, is_taken),
                 // Only removals can end a lack of space.
@@ -124,13 +124,13 @@ impl FileSystem {
         }
     }
 
-    async fn visit_ledger(&self, demand: &Demand) -> Result<Visit> {
-        let _exclusive = self.shares.turn.lock().await;
+    async fn visit_quota_file(&self, demand: &Demand) -> Result<Visit> {
+        let _exclusive = self.shares.exclusive.lock().await;
         // Another operation may have got enough meanwhile.
         if self.shares.state.lock().follow(self.disk().life()).cover(demand)?.is_some() {
             return Ok(Visit::Covered);
         }
-        let mut quota_file = Ledger::open(self, Mode::Exclusive).await?;
+        let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
         let (ino, life, mut parents) = (quota_file.ino(), quota_file.life, BTreeMap::new());
         for Transfer(payer, _) in &demand.transfers {
             let chain = quota_file.chain(payer.project).await?.into_iter();
@@ -166,7 +166,7 @@ impl FileSystem {
             grants.push((who, unsettled, free_space));
         }
         self.commit_settled(quota_file, grants.iter().map(|(who, unsettled, _)| (*who, *unsettled)).collect()).await?;
-        self.flush_ledger(ino, life).await?;
+        self.flush_quota_file(ino, life).await?;
         let mut state = self.shares.state.lock();
         if state.life != life {
             return Err(DiskError::Lost.into());
@@ -181,7 +181,7 @@ impl FileSystem {
     }
 
     /// No await lies between the commit and its note in memory, so a cancelled call settles nothing twice.
-    async fn commit_settled(&self, quota_file: Ledger<'_>, settled: Vec<(Who, Unsettled)>) -> Result<()> {
+    async fn commit_settled(&self, quota_file: QuotaFile<'_>, settled: Vec<(Who, Unsettled)>) -> Result<()> {
         let life = quota_file.life;
         quota_file.commit().await?;
         let mut state = self.shares.state.lock();
@@ -191,10 +191,11 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Writes the changes of some accounts into the ledger. An account without terms loses its share, and this node forgets it.
+    /// Writes the changes of some accounts into the quota file. An account without terms loses its share, and this node forgets
+    /// it.
     async fn settle_accounts(&self, accounts: Vec<Who>) -> Result<()> {
         for some in accounts.chunks(PORTION) {
-            let (mut quota_file, mut settled) = (Ledger::open(self, Mode::Exclusive).await?, Vec::new());
+            let (mut quota_file, mut settled) = (QuotaFile::open(self, Mode::Exclusive).await?, Vec::new());
             for who in some {
                 let local =
                     self.shares.state.lock().follow(quota_file.life).accounts.get(who).map(|own| (own.unsettled, own.terms));
@@ -226,9 +227,9 @@ impl FileSystem {
     /// Settles this node's changes of one account, or of all, and returns their shares.
     pub fn return_shares(&self, only: Option<Who>) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            // Another node may wait for the room of the files that this one has removed.
+            // Another node may wait for the space of the files that this one has removed.
             let _ = tokio::time::timeout(FREEING, self.free_removed()).await;
-            let _exclusive = self.shares.turn.lock().await;
+            let _exclusive = self.shares.exclusive.lock().await;
             // A count that has recalled the shares would add the unsettled changes twice.
             self.settle_accounts(self.drop_terms(only)).await.inspect_err(|_| self.shares.state.lock().is_lax = true)
         })
@@ -237,7 +238,7 @@ impl FileSystem {
     /// Settles this node's changes. Closes its slot if it is idle, or if the caller says so. Call this every few seconds.
     pub fn tend_shares(&self, must_close: bool) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            let _exclusive = self.shares.turn.lock().await;
+            let _exclusive = self.shares.exclusive.lock().await;
             if std::mem::take(&mut self.shares.state.lock().is_lax) {
                 self.call_for_count().await.inspect_err(|_| self.shares.state.lock().is_lax = true)?;
             }
@@ -255,7 +256,7 @@ impl FileSystem {
             self.settle_accounts(self.drop_terms(None)).await?;
             // The accounts now say what programs have done, and a crash must not undo either.
             let _ = self.disk().flush_quietly(&[FlushTarget::All]).await;
-            let mut quota_file = Ledger::open(self, Mode::Exclusive).await?;
+            let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
             if quota_file.life == life {
                 quota_file.set_slot(life, false).await?;
                 quota_file.save().await?;

@@ -26,7 +26,7 @@ impl Nodes {
         let (first, nodes) = (fresh(&[blocks]).await, Nodes { all: Arc::default(), recalls: Arc::default() });
         let all = (1..=count).map(|node| nodes.start(&first, Life(NodeId(node), Incarnation(1))));
         *nodes.all.lock() = all.collect();
-        let quota_file = first.make_ledger().await.unwrap();
+        let quota_file = first.make_quota_file().await.unwrap();
         first.memory().change_snapshots(|all| all.quota_file = Some(quota_file.0));
         nodes.count(async {}).await;
         nodes
@@ -60,7 +60,7 @@ impl Nodes {
         self.all.lock().iter().map(|fs| fs.disk().life()).collect()
     }
 
-    /// Counts as the daemon of the first node does. `meanwhile` begins after the cut.
+    /// Counts as the daemon of the first node does. `meanwhile` begins after the snapshot point.
     async fn count(&self, meanwhile: impl Future<Output = ()>) {
         let (fs, lives) = (self.get(0), self.lives());
         let slots = fs.open_slots().await.unwrap();
@@ -192,7 +192,7 @@ async fn nodes_fill_a_quota_to_its_end() {
     };
     tokio::join!(biased; write(0), write(1), write(2));
     assert_eq!(nodes.truth().await[&Who::User(7)], Amount { blocks: 500, files: 3 });
-    // The limit spares root, and a removal on one node makes room on another.
+    // The limit spares root, and a removal on one node makes space on another.
     let (fs, other) = (nodes.get(0), nodes.get(1));
     append(&fs, file(&fs, 0, fs.root(), "large").await.unwrap(), 600).await.unwrap();
     fs.unlink(&ROOT, fs.root(), b"0").await.unwrap();
@@ -202,7 +202,7 @@ async fn nodes_fill_a_quota_to_its_end() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_removal_makes_room_at_once() {
+async fn a_large_removal_makes_space_at_once() {
     let nodes = Nodes::new(2, 4096).await;
     nodes.limit(Who::User(1), Some(1000), None).await;
     let (fs, root) = (nodes.get(0), nodes.get(0).root());
@@ -233,8 +233,8 @@ async fn refused_nodes_recall_once_a_second() {
     let ino = file(&nodes.get(0), 1, nodes.get(0).root(), "file").await.unwrap();
     assert_eq!(fill(&nodes.get(0), ino).await, Err(FsError::OverQuota));
     *nodes.recalls.lock() = 0;
-    for turn in 0..20 {
-        assert_eq!(append(&nodes.get(turn % 2), ino, 1).await, Err(FsError::OverQuota));
+    for round in 0..20 {
+        assert_eq!(append(&nodes.get(round % 2), ino, 1).await, Err(FsError::OverQuota));
     }
     assert!(*nodes.recalls.lock() <= 2);
     nodes.limit(Who::User(1), Some(150), None).await;
@@ -383,7 +383,7 @@ async fn many_nodes_share_one_account() {
     nodes.require_exact("many").await;
 }
 
-/// The ledger cannot grow then, but the removals need no entry in it.
+/// The quota file cannot grow then, but the removals need no entry in it.
 #[tokio::test(start_paused = true)]
 async fn a_full_disk_allows_removals() {
     let nodes = Nodes::new(1, 512).await;
@@ -396,7 +396,7 @@ async fn a_full_disk_allows_removals() {
             break;
         }
     }
-    // Each digit more leaves less room for a slot.
+    // Each digit more leaves less space for a slot.
     for blocks in (0..9).map(|digits| Some(1 << (7 * digits))) {
         let _ = fs.change_limit(Who::User(2), &|_| Some(Limit { blocks, files: blocks })).await;
     }
@@ -409,7 +409,7 @@ async fn a_full_disk_allows_removals() {
 }
 
 #[tokio::test]
-async fn repairs_mend_the_ledger_and_count_again() {
+async fn repairs_mend_the_quota_file_and_recount() {
     for victim in [Kind::Inode, Kind::Extents] {
         let nodes = Nodes::new(1, 1024).await;
         let (fs, root) = (nodes.get(0), nodes.get(0).root());
@@ -461,7 +461,7 @@ async fn a_marking_takes_no_space() {
     assert_eq!(fs.report().await.issues, []);
 }
 
-/// The count adds the changes after its cut, so it must not find them in its snapshot too.
+/// The count adds the changes after its snapshot point, so it must not find them in its snapshot too.
 #[tokio::test]
 async fn a_count_sees_the_old_projects() {
     let nodes = Nodes::new(1, 1024).await;

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The restore frees the copies of returned blocks when it has this many. It needs room for both until then.
+/// The restore frees the copies of returned blocks when it has this many. It needs space for both until then.
 pub(super) const RETURN_BLOCKS: u64 = if cfg!(test) { 8 } else { 1024 };
 /// The most blocks, and the most runs, that a file gets back in one operation.
 const POINTED_MAX: (u64, usize) = (4096, 64);

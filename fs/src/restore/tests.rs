@@ -220,16 +220,16 @@ fn crashed_revivals_leave_no_orphans() {
 fn later_changes_keep_returned_blocks() {
     planted::require_found(&[Bug::OverwriteIgnoresReturn, Bug::FreeIgnoresReturn], async || {
         // A write, a truncation and a removal, before and after a further snapshot.
-        for (operation, cuts) in [(9, false), (9, true), (11, false), (11, true), (7, false)] {
+        for (operation, snapshot_points) in [(9, false), (9, true), (11, false), (11, true), (7, false)] {
             let (mut scene, dir) = prepare().await;
             let file = scene.fs.lookup(scene.fs.root(), b"a").await.unwrap().ino;
             scene.write(file, 0..2, 2).await.unwrap();
             scene.restore(SnapshotPoint(1), POINTS_BACK, "first").await;
-            if cuts {
+            if snapshot_points {
                 scene.take_snapshot().await;
             }
             let run = async |scene: &Scene| perform(&scene.fs, dir, operation, 3).await.unwrap();
-            check_crashes(&mut scene, &format!("{operation}, {cuts}"), run).await;
+            check_crashes(&mut scene, &format!("{operation}, {snapshot_points}"), run).await;
         }
     });
 }

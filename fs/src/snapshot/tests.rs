@@ -106,7 +106,7 @@ impl Scene {
         Before(self.fs.memory().image(), self.fs.memory().with_timeline(|timeline| timeline.clone()))
     }
 
-    /// The state in which only some recorded versions are durable. No cut may lie among them.
+    /// The state in which only some recorded versions are durable. No snapshot point may lie among them.
     pub(crate) fn crashed(&self, Before(image, timeline): &Before, graph: &Graph, durable: &BTreeSet<usize>) -> Scene {
         let sizes = Vec::from_iter(self.fs.disk().mirrors().into_iter().map(|(_, blocks)| blocks));
         let disk = MemoryDisk::from_image(&sizes, graph.image(image, durable));

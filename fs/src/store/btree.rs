@@ -432,7 +432,7 @@ pub(crate) async fn insert(
             }
             return Ok(write_node(tx, host, &path[last], after));
         }
-        // Find the lowest node whose parent has room for another pointer, and split it. Then search again.
+        // Find the lowest node whose parent has space for another pointer, and split it. Then search again.
         let mut at = last;
         while at > 0 && !path[at - 1].node.fits(path[at].node.key(path[at].node.middle()), POINTER_LEN) {
             at -= 1;
@@ -467,7 +467,7 @@ async fn grow(tx: &mut Transaction<'_>, host: &mut Host, after: &[After]) -> Res
     Ok(())
 }
 
-/// Splits a node whose parent has room for another pointer. The half that `key` belongs to is written last, so that a
+/// Splits a node whose parent has space for another pointer. The half that `key` belongs to is written last, so that a
 /// following insertion into it can be merged with that write.
 async fn split(tx: &mut Transaction<'_>, host: &mut Host, path: &mut [Step], at: usize, key: u64, after: &[After]) -> Result<()> {
     let left_block = path[at].block.ok_or(FsError::corrupt(host.home(), "the root has no parent"))?;

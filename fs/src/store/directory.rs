@@ -344,8 +344,8 @@ mod tests {
         }
         assert_eq!(bucket.add(entry("y", 99)), Err(FsError::NoSpace));
         let bytes = bucket.encode();
-        for cut in 0..bytes.len() {
-            let _ = Bucket::decode(&Bytes::copy_from_slice(&bytes[..cut]));
+        for split in 0..bytes.len() {
+            let _ = Bucket::decode(&Bytes::copy_from_slice(&bytes[..split]));
         }
     }
 

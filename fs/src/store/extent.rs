@@ -310,11 +310,11 @@ pub(crate) async fn remove(
             return Ok((removed, false));
         }
         let take = run.len.min(left);
-        let Some(cut) = run.clip(run.end() - u64::from(take), run.end()) else { return Ok((removed, true)) };
-        let edges = replace(tx, inode, cut.at, cut.end(), &[], after).await?;
+        let Some(tail) = run.clip(run.end() - u64::from(take), run.end()) else { return Ok((removed, true)) };
+        let edges = replace(tx, inode, tail.at, tail.end(), &[], after).await?;
         left -= take;
         inode.blocks = inode.blocks.saturating_sub(u64::from(take));
-        removed.add(&cut, edges);
+        removed.add(&tail, edges);
     }
     Ok((removed, true))
 }

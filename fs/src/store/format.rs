@@ -40,7 +40,7 @@
 //! 104  u64  data_version   grows with every change of the data
 //! 112  u32  flags          1: old data beyond the end, 2: security.capability, 4: access list, 8: default list,
 //!                         16: a repair has begun, 32: it has dropped the tree, 64: immutable, 128: append only,
-//!                         256: the ledger of the quotas
+//!                         256: the quota file of the quotas
 //! 116  u32  subdirs        directories in this directory
 //! 120  u16  parents        records in the tail
 //! 122  u16  overflow       pointers to blocks with further parent records, in the tail
@@ -51,8 +51,8 @@
 //! 132  u32  links          all parent records, inline and overflow
 //! 136  u64  attributes     first block of further extended attributes, or 0
 //! 144  u64  history        the root of its history, or 0
-//! 152  3 × u32             the numbers of cuts before its creation, its last change and its removal (0 while it lives)
-//! 164  u32  project
+//! 152  3 × u32             the numbers of snapshot points before its creation, its last change and its removal (0 while it
+//! lives) 164  u32  project
 //! 168  [24] spare          in the root: the superblock's hash_key and features. Otherwise, and from older programs, zeros
 //! 192  [2048] body
 //! 2240 [1856] tail: parents × (u64 dir, u64 hash, u64 seq), overflow × u64 block, attribute_len bytes,
@@ -144,11 +144,11 @@ pub const TAIL_AT: usize = BODY_AT + BODY_LEN;
 pub const TAIL_LEN: usize = BLOCK_SIZE - TAIL_AT;
 /// Size of a parent record.
 pub const PARENT_LEN: usize = 24;
-/// Maximum number of parent records in the tail. Long attributes leave room for fewer.
+/// Maximum number of parent records in the tail. Long attributes leave space for fewer.
 pub const PARENTS_INLINE: usize = 60;
 /// Maximum number of overflow blocks of one inode.
 pub const OVERFLOW_MAX: usize = 32;
-/// Bytes of inline extended attributes that every inode has room for.
+/// Bytes of inline extended attributes that every inode has space for.
 pub const ATTRIBUTES_ALWAYS: usize = TAIL_LEN - PARENTS_INLINE * PARENT_LEN - OVERFLOW_MAX * 8;
 /// Offset of the records in an overflow block.
 pub const OVERFLOW_AT: usize = 40;

@@ -112,7 +112,7 @@ pub const IMMUTABLE: u32 = 64;
 /// Flag in [`Inode::flags`]: `chattr +a`.
 pub const APPEND_ONLY: u32 = 128;
 /// Flag in [`Inode::flags`]: the inode has the accounts of the quotas, and no name.
-pub const LEDGER: u32 = 256;
+pub const QUOTA_FILE: u32 = 256;
 /// Flag in [`Inode::flags`]: a restore has put old contents back into blocks of the file, and older snapshots may read them there.
 pub const RETURNED: u32 = 512;
 /// Flag in [`Inode::flags`]: the file has no name, and may have lost some of its blocks. Nothing may open it any more.
@@ -123,11 +123,11 @@ pub const PARTLY_FREED: u32 = 1024;
 pub struct Age {
     /// The root of its history.
     pub history: Option<BlockNo>,
-    /// The number of cuts before its creation.
+    /// The number of snapshot points before its creation.
     pub born: SnapshotPoint,
-    /// The number of cuts before its last change.
+    /// The number of snapshot points before its last change.
     pub since: SnapshotPoint,
-    /// The number of cuts before its removal, if only snapshots need it.
+    /// The number of snapshot points before its removal, if only snapshots need it.
     pub until: Option<SnapshotPoint>,
 }
 
@@ -169,7 +169,8 @@ impl Payer {
     /// Reads the payer from an inode's block, with the number of blocks that the inode costs.
     pub(crate) fn of(bytes: &[u8]) -> Option<(Payer, u64)> {
         let payer = Payer { project: get_u32(bytes, 164), uid: get_u32(bytes, 28), gid: get_u32(bytes, 32) };
-        let is_charged = Inode::looks_like_one(bytes) && Age::of(bytes).until.is_none() && Inode::flags_in(bytes) & LEDGER == 0;
+        let is_charged =
+            Inode::looks_like_one(bytes) && Age::of(bytes).until.is_none() && Inode::flags_in(bytes) & QUOTA_FILE == 0;
         is_charged.then(|| (payer, get_u64(bytes, 48).min(BLOCKS_MAX) + 1))
     }
 }
@@ -266,7 +267,7 @@ pub struct Inode {
     pub project: u32,
     /// In the root: [`crate::store::format::Superblock::spare`].
     pub spare: [u8; SPARE_LEN],
-    /// Inline extended attributes, at most `attributes_room` bytes when they were set.
+    /// Inline extended attributes, at most `attributes_space` bytes when they were set.
     pub attributes_inline: Bytes,
     /// Contents of the body.
     pub body: Body,
@@ -417,7 +418,7 @@ impl Inode {
         }
     }
 
-    /// Adds a parent record with its name. There must be room for the record.
+    /// Adds a parent record with its name. There must be space for the record.
     pub(crate) fn add_record(&mut self, record: Parent, name: &[u8]) {
         self.parents.push(record);
         self.links = self.links.saturating_add(1);
@@ -451,13 +452,13 @@ impl Inode {
         }
     }
 
-    /// Whether there is room for another parent record in the inode's own block. The pointers to overflow blocks always fit.
-    pub fn has_room_for_record(&self) -> bool {
+    /// Whether there is space for another parent record in the inode's own block. The pointers to overflow blocks always fit.
+    pub fn has_space_for_record(&self) -> bool {
         TAIL_LEN >= (self.parents.len() + 1) * PARENT_LEN + OVERFLOW_MAX * 8 + self.attributes_inline.len()
     }
 
-    /// Room for inline attributes. Some more parent records and a name still fit.
-    pub fn attributes_room(&self, features: u64) -> usize {
+    /// Space for inline attributes. Some more parent records and a name still fit.
+    pub fn attributes_space(&self, features: u64) -> usize {
         if features & FEATURE_LONG_ATTRIBUTES == 0 {
             return ATTRIBUTES_ALWAYS;
         }
@@ -491,7 +492,7 @@ impl Inode {
         let parents = usize::from(get_u16(bytes, 120));
         let overflow = usize::from(get_u16(bytes, 122));
         let attributes = usize::from(get_u16(bytes, 124));
-        // There is always room for future overflow pointers.
+        // There is always space for future overflow pointers.
         if overflow > OVERFLOW_MAX || parents * PARENT_LEN + OVERFLOW_MAX * 8 + attributes > TAIL_LEN {
             return Err(bad("the inode's tail overflows"));
         }
@@ -618,8 +619,8 @@ impl Inode {
     }
 
     /// Whether no entry needs to lead to the inode, and no removal frees it.
-    pub(crate) fn is_ledger(&self) -> bool {
-        self.flags & LEDGER != 0
+    pub(crate) fn is_quota_file(&self) -> bool {
+        self.flags & QUOTA_FILE != 0
     }
 
     /// Fails if the inode has one of these flags of `chattr`.

@@ -79,7 +79,7 @@ async fn write_overflow(tx: &mut Transaction<'_>, inode: &Inode, records: &[Pare
 /// `TooManyLinks`, `NoSpace`, those of the disk.
 pub(crate) async fn add(tx: &mut Transaction<'_>, inode: &mut Inode, record: Parent, name: &[u8]) -> Result<Change> {
     let mut change = Change::default();
-    if inode.parents.len() < PARENTS_INLINE && inode.has_room_for_record() {
+    if inode.parents.len() < PARENTS_INLINE && inode.has_space_for_record() {
         inode.add_record(record, name);
         return Ok(change);
     }

@@ -1,6 +1,7 @@
 //! Spends this node's shares of the quotas in memory. Each commit passes here.
 //!
-//! Invariant: for each account, the unsettled change and the room that is left never add up to more than the share in the ledger.
+//! Invariant: for each account, the unsettled change and the space that is left never add up to more than the share in the quota
+//! file.
 //!
 //! Excludes: how the node gets and settles shares (`quota`).
 
@@ -20,11 +21,11 @@ const REFUSAL: Duration = Duration::from_secs(1);
 /// Makes all other nodes return their shares of one account, or of all, and waits for that.
 pub type Recall = Box<dyn Fn(Option<Who>) -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// The changes of an account that the ledger lacks.
+/// The changes of an account that the quota file lacks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Unsettled {
     pub(crate) all: Amount,
-    /// Those after the cut of a count.
+    /// Those after the snapshot point of a count.
     pub(crate) recent: (SnapshotPoint, Amount),
 }
 
@@ -41,7 +42,7 @@ pub(crate) fn add_recent(sum: &mut (SnapshotPoint, Amount), (count, part): (Snap
 #[derive(Debug, Default)]
 pub(crate) struct Local {
     pub(crate) unsettled: Unsettled,
-    /// The room that this node may still use, and the project around the account. `None` until the ledger has told both.
+    /// The space that this node may still use, and the project around the account. `None` until the quota file has told both.
     pub(crate) terms: Option<(Amount, u32)>,
 }
 
@@ -51,9 +52,9 @@ pub(crate) struct State {
     pub(crate) accounts: BTreeMap<Who, Local>,
     /// The recent refusals. They outlive a recall, or two nodes at a limit would recall each other without a pause.
     pub(crate) refused: BTreeMap<Who, Instant>,
-    /// The time of the last change, if the ledger may have a slot of this node.
+    /// The time of the last change, if the quota file may have a slot of this node.
     pub(crate) slot: Option<Instant>,
-    /// Whether reductions pass without a share, because the ledger is damaged or cannot grow. A count must then follow.
+    /// Whether reductions pass without a share, because the quota file is damaged or cannot grow. A count must then follow.
     pub(crate) is_lax: bool,
 }
 
@@ -101,8 +102,8 @@ impl State {
 #[derive(Default)]
 pub(crate) struct Shares {
     pub(crate) state: Mutex<State>,
-    /// Held by the task that talks to the ledger. Never held during a recall, because two nodes may recall each other.
-    pub(crate) turn: tokio::sync::Mutex<()>,
+    /// Held by the task that talks to the quota file. Never held during a recall, because two nodes may recall each other.
+    pub(crate) exclusive: tokio::sync::Mutex<()>,
     pub(crate) recall: OnceLock<Recall>,
 }
 

@@ -104,10 +104,10 @@ pub(crate) enum Duty {
     Upkeep,
     /// Like `Upkeep`, for a removal, a truncation or a restore. It may take the last free blocks.
     Removal,
-    /// It only keeps old blocks, because the ledger may be damaged too. A count follows.
+    /// It only keeps old blocks, because the quota file may be damaged too. A count follows.
     Repair,
     /// It changes only blocks that no snapshot sees and no quota counts. It may take the last free blocks, because removals need the
-    /// ledger.
+    /// quota file.
     Bare,
 }
 
@@ -214,7 +214,7 @@ impl<'a> Transaction<'a> {
         self.alloc_for(Use::Data, Some(inode), near, count).await
     }
 
-    /// Like `alloc_data`, in a window. Returns `None` if there is no room for that.
+    /// Like `alloc_data`, in a window. Returns `None` if there is no space for that.
     pub(crate) async fn alloc_in_window(&mut self, place: InWindow, count: u32) -> Option<Extent> {
         self.disk.alloc_in_window(place, count).await.inspect(|extent| self.allocated.push(*extent))
     }
@@ -296,7 +296,7 @@ impl<'a> Transaction<'a> {
         id
     }
 
-    /// Commits the changes. It waits only for a cut, and for the blocks that snapshots need.
+    /// Commits the changes. It waits only for a snapshot point, and for the blocks that snapshots need.
     ///
     /// # Errors
     /// `Refused`, `ReadOnly`, `NoSpace`, `OverQuota`, `NeedsShare`, and those of the disk. `Again` if its early data can no longer

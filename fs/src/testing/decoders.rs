@@ -144,7 +144,7 @@ fn inode(bytes: &[u8]) -> Option<()> {
     let mut inode = Inode::decode(&bytes, INO).ok()?;
     let _ = (inode.attributes(), inode.lacks_names(), Superblock::from_spare(INO.0, &inode.spare));
     let _ = (dump::describe(BLOCK, Kind::Inode, &bytes), inode.root().cloned().map(edit));
-    if inode.has_room_for_record() {
+    if inode.has_space_for_record() {
         inode.add_record(PARENT, b"name");
     }
     let again = Inode::decode(&inode.encode(), INO).expect("the decoder accepts what the encoder writes");

@@ -1,7 +1,7 @@
 //! Finds the inodes whose names or contents differ between two snapshots.
 //!
-//! The disks list the inodes that have changed after the older cut. Parent records give their names, and histories their changed
-//! blocks. A crash can change a name without its inode, so the changed leaves of directories count too.
+//! The disks list the inodes that have changed after the older snapshot point. Parent records give their names, and histories
+//! their changed blocks. A crash can change a name without its inode, so the changed leaves of directories count too.
 
 use super::record::Path;
 use super::step::{self, Lacks};
@@ -140,7 +140,7 @@ impl<'a> Side<'a> {
     }
 
     async fn inode(&self, ino: Ino) -> Result<Option<Inode>> {
-        Ok(present(self.view.inode(ino).await)?.filter(|inode| !inode.is_ledger()))
+        Ok(present(self.view.inode(ino).await)?.filter(|inode| !inode.is_quota_file()))
     }
 
     /// The directories and names that lead to an inode.
@@ -381,7 +381,7 @@ impl<'a> Pair<'a> {
         })
     }
 
-    /// The inodes that have changed after the older cut. A new access time does not count, and costs one read.
+    /// The inodes that have changed after the older snapshot point. A new access time does not count, and costs one read.
     pub(super) async fn candidates(&self, progress: Progress<'_>) -> Result<BTreeSet<Ino>> {
         let (disk, mut found) = (self.live.disk(), BTreeSet::new());
         let mut changed = Changed::after(disk, self.counter);
@@ -561,9 +561,9 @@ impl<'a> Pair<'a> {
         Ok((is_renamed || is_touched || change.is_modified).then_some(change))
     }
 
-    /// The records of the blocks that an inode has overwritten or freed between the two cuts.
+    /// The records of the blocks that an inode has overwritten or freed between the two snapshot points.
     async fn records(&self, ino: Ino) -> Result<Vec<Record>> {
-        // Both cuts have flushed these records, so an absent node has none of them.
+        // Both snapshot points have flushed these records, so an absent node has none of them.
         let live = self.live.for_look_up();
         let (mut records, mut next, source) = (Vec::new(), Some(0), Source::disk(live.disk()));
         while let Some(from) = next {

@@ -64,7 +64,7 @@ pub struct Version {
     pub name: String,
     /// Its identity.
     pub uuid: [u8; 16],
-    /// The time of its cut, in seconds since 1970.
+    /// The time of its snapshot point, in seconds since 1970.
     pub taken: u64,
 }
 

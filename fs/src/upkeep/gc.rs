@@ -143,7 +143,7 @@ impl FileSystem {
         if !orphan && self.patiently(|| self.collect_counts(ino, dry_run)).await? {
             report.counts += 1;
         }
-        if ino == self.root() || inode.is_ledger() {
+        if ino == self.root() || inode.is_quota_file() {
             return Ok(());
         }
         let (mut names, mut stale, mut hidden) = (Vec::new(), Vec::new(), Vec::new());

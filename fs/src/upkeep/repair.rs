@@ -52,7 +52,7 @@ pub enum Change {
     /// Drops the damaged parts of the inode's history.
     History,
     /// Drops the damaged accounts of the quotas.
-    Ledger,
+    QuotaFile,
 }
 
 impl fmt::Display for Change {
@@ -69,7 +69,9 @@ impl fmt::Display for Change {
             Change::Counter(_) => write!(f, "raise its counter of names"),
             Change::Remove(name) => write!(f, "remove the entry {name}; a file without another name goes to lost+found"),
             Change::Names => write!(f, "give it its missing names back"),
-            Change::Ledger => write!(f, "drop the damaged quotas; check the limits with 'pulsar quota list', and set them again"),
+            Change::QuotaFile => {
+                write!(f, "drop the damaged quotas; check the limits with 'pulsar quota list', and set them again")
+            }
             Change::History => write!(f, "drop the damaged blocks from its snapshots; reading them there fails"),
             Change::Extents => write!(f, "rebuild its list of blocks; check its contents, because missing blocks read as zeros"),
         }
@@ -92,7 +94,9 @@ impl FileSystem {
                     | Problem::Tree(FsError::TooNew(_))
                     | Problem::Fields(FsError::TooNew(_)) => continue,
                     Problem::Superblock(_) => Change::Superblock,
-                    Problem::Inode(_) | Problem::Tree(_) if self.disk().snapshots().quota_file == Some(ino.0) => Change::Ledger,
+                    Problem::Inode(_) | Problem::Tree(_) if self.disk().snapshots().quota_file == Some(ino.0) => {
+                        Change::QuotaFile
+                    }
                     Problem::NoRoot if self.superblock().hash_key != [0; 16] => Change::Root,
                     Problem::DamagedEntry(name) => Change::Child(name.clone()),
                     Problem::Inode(_) if *ino != self.root() && !found.issues.iter().any(|issue| leads_to(*ino, issue)) => {
@@ -187,7 +191,7 @@ impl FileSystem {
                 }
                 let applied = self.apply(plan, is_whole, progress).await;
                 if self.has_quotas() {
-                    // A later round mends a damaged ledger.
+                    // A later round mends a damaged quota file.
                     let _ = damage(self.patiently(|| self.call_for_count()).await)?;
                 }
                 tried.extend(applied?);
@@ -222,7 +226,7 @@ impl FileSystem {
                 Change::Names => self.mend_directory(ino, is_whole).await.map(drop),
                 Change::Extents => self.rebuild_extents(ino, files.remove(&ino), is_whole).await,
                 Change::History => self.mend_history(ino, is_whole).await,
-                Change::Ledger => self.mend_ledger(ino, is_whole).await,
+                Change::QuotaFile => self.mend_quota_file(ino, is_whole).await,
             };
             // A program may have removed the inode meanwhile.
             let result = result

@@ -144,9 +144,9 @@ impl Twins {
             // loss.
             let lost = before.clone().filter(|_| file.lost_by > began.0);
             // If the kernel got a new size after this request began, it may still be about to truncate the page.
-            let cut = old.as_ref().filter(|old| old.cut_by > began.0);
-            let (cut, cut_by) = cut.map_or((BLOCK_SIZE, 0), |old| (old.twin.cut, old.cut_by));
-            pages.put((ino, page), Page { twin: Twin { bytes: now, cut, lost }, before, began, written_by, cut_by });
+            let truncated_at = old.as_ref().filter(|old| old.cut_by > began.0);
+            let (truncated_at, cut_by) = truncated_at.map_or((BLOCK_SIZE, 0), |old| (old.twin.truncated_at, old.cut_by));
+            pages.put((ino, page), Page { twin: Twin { bytes: now, truncated_at, lost }, before, began, written_by, cut_by });
             file.pages.insert(page);
             if read.is_none() {
                 file.unsure.insert(page);
@@ -171,8 +171,8 @@ impl Twins {
         let twin = |page| {
             let page: &Page = pages.get(&(ino, page))?;
             // When this node itself truncates the file, the kernel drops the pages.
-            let cut = if shared_by > page.began.0 { page.twin.cut } else { BLOCK_SIZE };
-            Some(Twin { cut, ..page.twin.clone() })
+            let truncated_at = if shared_by > page.began.0 { page.twin.truncated_at } else { BLOCK_SIZE };
+            Some(Twin { truncated_at, ..page.twin.clone() })
         };
         (offset / PAGE..(offset + len).div_ceil(PAGE)).map(twin).collect()
     }
@@ -192,7 +192,7 @@ impl Twins {
     }
 
     /// Records a file size that the kernel is about to receive.
-    pub(crate) fn cut(&self, ino: u64, sent: Data) {
+    pub(crate) fn truncate(&self, ino: u64, sent: Data) {
         if !self.used.load(Ordering::SeqCst) {
             return;
         }
@@ -200,7 +200,7 @@ impl Twins {
         let Some(file) = of.get_mut(&ino).filter(|file| file.version <= sent.version) else { return };
         file.version = sent.version;
         if let Some(Page { twin, cut_by, .. }) = pages.peek_mut(&(ino, sent.size / PAGE)) {
-            twin.cut = twin.cut.min((sent.size % PAGE) as usize);
+            twin.truncated_at = twin.truncated_at.min((sent.size % PAGE) as usize);
             *cut_by = self.next_event();
         }
     }
@@ -341,21 +341,21 @@ mod tests {
     fn remote_truncations_cut_the_last_page() {
         const WHOLE: usize = BLOCK_SIZE;
         let twins = Twins::new();
-        let cuts = || twins.of(7, 0, 2 * PAGE).into_iter().flatten().map(|twin| twin.cut).collect::<Vec<_>>();
-        let cut = |version, size| {
-            twins.cut(7, Data { version, size });
+        let cuts = || twins.of(7, 0, 2 * PAGE).into_iter().flatten().map(|twin| twin.truncated_at).collect::<Vec<_>>();
+        let truncated_at = |version, size| {
+            twins.truncate(7, Data { version, size });
             cuts()
         };
         let read_all = |version| read(&twins, 7, 0, 2 * PAGE, version, &[1; 2 * BLOCK_SIZE]);
         read_all(5);
-        assert_eq!(cut(6, PAGE + 9), [WHOLE, WHOLE], "this node truncated the file");
+        assert_eq!(truncated_at(6, PAGE + 9), [WHOLE, WHOLE], "this node truncated the file");
         twins.share(Some(7));
         assert_eq!(cuts(), [WHOLE, 9]);
-        assert_eq!(cut(8, 2 * PAGE), [WHOLE, 9], "the file grew, but the page is unchanged");
-        assert_eq!(cut(7, 3), [WHOLE, 9], "the kernel ignores an older size");
+        assert_eq!(truncated_at(8, 2 * PAGE), [WHOLE, 9], "the file grew, but the page is unchanged");
+        assert_eq!(truncated_at(7, 3), [WHOLE, 9], "the kernel ignores an older size");
         // The write-back races with the new size, so the kernel may still zero the rest afterwards.
         let began = twins.begin();
-        assert_eq!(cut(9, 5), [5, 9]);
+        assert_eq!(truncated_at(9, 5), [5, 9]);
         twins.share(None);
         twins.written(began, 7, 0, PAGE, &Payload::new(0, &page(1)));
         assert_eq!(cuts(), [5, 9]);

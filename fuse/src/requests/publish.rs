@@ -68,7 +68,7 @@ impl Context {
         let (node, mut shown) = (self.identity.node(attributes.ino), self.identity.attributes(attributes));
         let (is_directory, generation, data) =
             (attributes.kind == FileKind::Directory, attributes.generation, Self::data(attributes));
-        data.into_iter().for_each(|data| self.twins.cut(node, data));
+        data.into_iter().for_each(|data| self.twins.truncate(node, data));
         let lease = if may_cache { self.lease() } else { Duration::ZERO };
 
         // A store into a mapping fills a hole without any request.

@@ -131,7 +131,9 @@ mod tests {
         let mut all = Snapshots::default();
         ["a", "b", "c", "d"].into_iter().for_each(|name| _ = all.add(1, Title { name: name.into(), ..Title::default() }));
         let numbers = |name: &str| {
-            select(&all, &[name.into()]).ok().map(|cuts| Vec::from_iter(cuts.iter().map(|snapshot_point| snapshot_point.0)))
+            select(&all, &[name.into()])
+                .ok()
+                .map(|snapshot_points| Vec::from_iter(snapshot_points.iter().map(|snapshot_point| snapshot_point.0)))
         };
         assert_eq!(["b", "b..c", "..b", "c.."].map(numbers), [vec![2], vec![2, 3], vec![1, 2], vec![3, 4]].map(Some));
         assert!(["..", "c..b", "x", "a..x", ""].into_iter().all(|bad| numbers(bad).is_none()));

@@ -192,13 +192,13 @@ mod tests {
     /// Snapshots 2 and 3 share a large file, and snapshot 4 has one of its own.
     #[test]
     fn a_lack_costs_only_useful_deletions() {
-        let frees = |cuts: &VecSet<SnapshotPoint>| {
-            cuts.len()
+        let frees = |snapshot_points: &VecSet<SnapshotPoint>| {
+            snapshot_points.len()
                 + 100
-                    * (usize::from(cuts.contains(&SnapshotPoint(2)) && cuts.contains(&SnapshotPoint(3)))
-                        + usize::from(cuts.contains(&SnapshotPoint(4))))
+                    * (usize::from(snapshot_points.contains(&SnapshotPoint(2)) && snapshot_points.contains(&SnapshotPoint(3)))
+                        + usize::from(snapshot_points.contains(&SnapshotPoint(4))))
         };
-        let chosen = |lack| sacrifice(&[1, 2, 3, 4].map(SnapshotPoint), |cuts| frees(cuts) >= lack);
+        let chosen = |lack| sacrifice(&[1, 2, 3, 4].map(SnapshotPoint), |snapshot_points| frees(snapshot_points) >= lack);
         assert_eq!(
             [50, 150, 250].map(chosen),
             [Some([2, 3].map(SnapshotPoint).into()), Some([2, 3, 4].map(SnapshotPoint).into()), None]

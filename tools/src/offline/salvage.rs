@@ -341,7 +341,7 @@ impl Salvage<'_> {
             let Ok(names) = self.fs.remembered_names(ino).await else { continue };
             match first {
                 Some(first) => self.link_again(&first, &names)?,
-                None if names.is_empty() || self.fs.is_ledger(ino).await => {}
+                None if names.is_empty() || self.fs.is_quota_file(ino).await => {}
                 None => waiting.push((ino, names)),
             }
         }

@@ -61,7 +61,7 @@ impl FileSystem {
     /// Removes some blocks in `from..to` from a file, writes its inode and frees the blocks. The caller may have changed the
     /// inode in memory. Returns whether no block is left in the range. If some are left beyond the end, the inode gets the flag
     /// `RESIDUE`.
-    pub(super) async fn cut(&self, tx: &mut Transaction<'_>, inode: &mut Inode, from: u64, to: u64) -> Result<bool> {
+    pub(super) async fn truncate_range(&self, tx: &mut Transaction<'_>, inode: &mut Inode, from: u64, to: u64) -> Result<bool> {
         let beyond = from >= blocks_of(inode.size);
         let mut after = Vec::new();
         if inode.root()?.level() > 0 {
@@ -98,7 +98,7 @@ impl FileSystem {
             let mut tx = self.transaction();
             tx.set_duty(Duty::Removal);
             let from = blocks_of(inode.size);
-            self.cut(&mut tx, &mut inode, from, u64::MAX).await?;
+            self.truncate_range(&mut tx, &mut inode, from, u64::MAX).await?;
             tx.commit().await?;
         }
         Ok(false)
@@ -117,7 +117,7 @@ impl FileSystem {
                 return Ok(());
             }
             let mut tx = self.transaction();
-            self.cut(&mut tx, &mut inode, from, to).await?;
+            self.truncate_range(&mut tx, &mut inode, from, to).await?;
             tx.commit().await?;
         }
     }

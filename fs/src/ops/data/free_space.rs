@@ -8,7 +8,7 @@ use sld::{DiskError, FlushTarget};
 const LARGE: u64 = 64 * 1024 * 1024 / BS;
 
 impl FileSystem {
-    /// Whether there may be room for the bytes `from..to` of a file.
+    /// Whether there may be space for the bytes `from..to` of a file.
     pub(super) async fn may_fit(&self, ino: Ino, from: u64, to: u64) -> Result<bool> {
         let wanted = blocks_of(to) - from / BS;
         if wanted <= LARGE {

@@ -53,7 +53,7 @@ pub(super) async fn put(
                 let len = body.len();
                 body[len.min(from as usize)..len.min(to as usize)].fill(0);
             }
-            // The body has room, and bytes that it lacks are zeros.
+            // The body has space, and bytes that it lacks are zeros.
             Fill::Reserve => {}
         }
         inode.body = Body::Inline(Bytes::from(body));

@@ -74,7 +74,7 @@ impl FileSystem {
         let from = blocks_of(size);
         let is_cheap = inode.root()?.level() == 0;
         let done = if is_cheap || inode.flags & RESIDUE != 0 || extent::next(tx.source(), &inode, from).await?.is_some() {
-            self.cut(&mut tx, &mut inode, from, u64::MAX).await?
+            self.truncate_range(&mut tx, &mut inode, from, u64::MAX).await?
         } else {
             inode.write(&mut tx, &[]);
             true

@@ -57,8 +57,8 @@ pub(super) fn is_kind(stat: &Stat, kind: FileKind) -> bool {
 
 /// Whether an inode has this time of its last change, as far as a target can keep it.
 pub(super) fn has_time(stat: &Stat, time: Time) -> bool {
-    let is_cut = |unit: &u32| time.nanos / unit * unit == stat.st_mtime_nsec as u32;
-    i32::try_from(time.seconds).is_err() || stat.st_mtime == time.seconds && PRECISIONS.iter().any(is_cut)
+    let is_truncated = |unit: &u32| time.nanos / unit * unit == stat.st_mtime_nsec as u32;
+    i32::try_from(time.seconds).is_err() || stat.st_mtime == time.seconds && PRECISIONS.iter().any(is_truncated)
 }
 
 /// The mode of an inode that may lack its owner, its group or its access list.

@@ -44,13 +44,13 @@ fn receive(target: &mut Target<'_>, stream: &[u8]) -> Result<()> {
 }
 
 /// A temporary directory with the target, `copy`.
-struct Room(Scratch, std::cell::OnceCell<Rights>);
+struct Sandbox(Scratch, std::cell::OnceCell<Rights>);
 
-impl Room {
-    fn new() -> Room {
-        let room = Room(Scratch::new(), Default::default());
-        std::fs::create_dir(room.copy()).unwrap();
-        room
+impl Sandbox {
+    fn new() -> Sandbox {
+        let sandbox = Sandbox(Scratch::new(), Default::default());
+        std::fs::create_dir(sandbox.copy()).unwrap();
+        sandbox
     }
 
     fn copy(&self) -> PathBuf {
@@ -174,8 +174,9 @@ fn of_directory(top: &Path, rights: Rights) -> Listing {
     listing
 }
 
-async fn assert_equal(f: &Fixture, snapshot: &Snapshot, scope: &Scope, room: &Room, case: &str) {
-    let (wanted, got) = (of_snapshot(f, snapshot, &scope.dir, room.rights()).await, of_directory(&room.copy(), room.rights()));
+async fn assert_equal(f: &Fixture, snapshot: &Snapshot, scope: &Scope, sandbox: &Sandbox, case: &str) {
+    let (wanted, got) =
+        (of_snapshot(f, snapshot, &scope.dir, sandbox.rights()).await, of_directory(&sandbox.copy(), sandbox.rights()));
     for name in wanted.keys().chain(got.keys()) {
         assert_eq!(wanted.get(name), got.get(name), "{name} of {} in {case}", snapshot.title.name);
     }
@@ -186,30 +187,30 @@ async fn receive_in_parts(
     f: &Fixture,
     sides: (Option<&Snapshot>, &Snapshot),
     scope: &Scope,
-    room: &Room,
+    sandbox: &Sandbox,
     random: &mut Prng,
 ) -> Result<()> {
     let mut stream = f.try_stream(sides, scope, 0).await.unwrap();
     let all = records(&stream).unwrap();
     for _ in 0..2 {
-        let cut = room.receive_in_place(&stream[..random.below(stream.len() as u64) as usize]).unwrap_err();
-        assert!(cut.is_of_stream(), "{cut}");
-        let mut target = Target::open(&room.copy(), NO_SYNC)?;
+        let error = sandbox.receive_in_place(&stream[..random.below(stream.len() as u64) as usize]).unwrap_err();
+        assert!(error.is_of_stream(), "{error}");
+        let mut target = Target::open(&sandbox.copy(), NO_SYNC)?;
         let Some((_, position)) = &mut target.state.running else { continue };
         let since_barrier = all[..*position as usize].iter().rev().take_while(|record| **record != Record::Barrier).count();
         *position -= random.below(since_barrier as u64 + 1);
         stream = f.try_stream(sides, scope, random.below(2) * *position).await.unwrap();
         target.save()?;
     }
-    room.receive_in_place(&stream)
+    sandbox.receive_in_place(&stream)
 }
 
 /// Odd seeds send a subtree, and half of all cut their streams. At the end, restores return to older snapshots.
 #[tokio::test]
 async fn random_trees_arrive_equal() {
     for seed in 0..std::env::var("FS_TRANSFER_SEEDS").map_or(8, |seeds| seeds.parse().unwrap()) {
-        let (f, room, mut random, case) = (fixture(&[6000]).await, Room::new(), Prng::new(seed), format!("seed {seed}"));
-        let (scope, rights) = (Scope { dir: path(["", "sub"][seed as usize % 2]), only: None }, room.rights());
+        let (f, sandbox, mut random, case) = (fixture(&[6000]).await, Sandbox::new(), Prng::new(seed), format!("seed {seed}"));
+        let (scope, rights) = (Scope { dir: path(["", "sub"][seed as usize % 2]), only: None }, sandbox.rights());
         for dir in ["sub", "sub/a", "sub/b"] {
             f.make_at(dir, NewNode::Directory).await;
         }
@@ -221,16 +222,16 @@ async fn random_trees_arrive_equal() {
             let to = f.snap();
             f.churn(&mut random, 10, rights, &["sub"]).await;
             let received = match seed % 4 {
-                0 | 1 => room.receive(&f.try_stream((sent.last(), &to), &scope, 0).await.unwrap()),
-                _ => receive_in_parts(&f, (sent.last(), &to), &scope, &room, &mut random).await,
+                0 | 1 => sandbox.receive(&f.try_stream((sent.last(), &to), &scope, 0).await.unwrap()),
+                _ => receive_in_parts(&f, (sent.last(), &to), &scope, &sandbox, &mut random).await,
             };
             received.unwrap_or_else(|error| panic!("{error} for {} in {case}", to.title.name));
-            assert_equal(&f, &to, &scope, &room, &case).await;
+            assert_equal(&f, &to, &scope, &sandbox, &case).await;
             sent.push(to);
         }
         for (from, to) in [(4, 3), (3, 0), (0, 4)] {
-            room.restore(&f.try_stream((Some(&sent[from]), &sent[to]), &scope, 0).await.unwrap());
-            assert_equal(&f, &sent[to], &scope, &room, &format!("a restore of {case}")).await;
+            sandbox.restore(&f.try_stream((Some(&sent[from]), &sent[to]), &scope, 0).await.unwrap());
+            assert_equal(&f, &sent[to], &scope, &sandbox, &format!("a restore of {case}")).await;
         }
     }
 }
@@ -238,7 +239,7 @@ async fn random_trees_arrive_equal() {
 /// The directories have several leaves, and one becomes the top.
 #[tokio::test]
 async fn large_directories_swap_and_shrink() {
-    let (f, room, scope) = (fixture(&[6000]).await, Room::new(), Scope { dir: path("top"), only: None });
+    let (f, sandbox, scope) = (fixture(&[6000]).await, Sandbox::new(), Scope { dir: path("top"), only: None });
     for dir in ["top", "top/a", "top/b"] {
         f.make_at(dir, NewNode::Directory).await;
     }
@@ -258,43 +259,43 @@ async fn large_directories_swap_and_shrink() {
             f.move_to("next", "top", RenameFlags::Replace).await;
         }
         let to = f.snap();
-        room.receive(&f.try_stream((last.as_ref(), &to), &scope, 0).await.unwrap()).unwrap();
-        assert_equal(&f, &to, &scope, &room, "the swaps").await;
+        sandbox.receive(&f.try_stream((last.as_ref(), &to), &scope, 0).await.unwrap()).unwrap();
+        assert_equal(&f, &to, &scope, &sandbox, "the swaps").await;
         last = Some(to);
     }
 }
 
 #[tokio::test]
 async fn a_target_refuses_streams_that_misfit() {
-    let (f, room, whole) = (fixture(&[1000]).await, Room::new(), Scope::default());
+    let (f, sandbox, whole) = (fixture(&[1000]).await, Sandbox::new(), Scope::default());
     f.make_at("d", NewNode::Directory).await;
     let (a, b, c) = (f.snap(), f.snap(), f.snap());
     let stream = async |from, to| f.try_stream((from, to), &whole, 0).await.unwrap();
     let refuses = |stream: Vec<u8>, why: &str| {
-        let error = room.receive(&stream).unwrap_err().to_string();
+        let error = sandbox.receive(&stream).unwrap_err().to_string();
         assert!(error.contains(why), "{error}");
     };
-    std::fs::write(room.copy().join("mine"), "").unwrap();
+    std::fs::write(sandbox.copy().join("mine"), "").unwrap();
     refuses(stream(None, &a).await, "needs an empty directory");
-    std::fs::remove_file(room.copy().join("mine")).unwrap();
+    std::fs::remove_file(sandbox.copy().join("mine")).unwrap();
     refuses(stream(Some(&a), &b).await, "without --from");
     refuses(f.try_stream((None, &a), &whole, 1).await.unwrap(), "--resume 0");
-    assert_eq!(room.copy().read_dir().unwrap().count(), 0);
-    room.receive(&stream(None, &a).await).unwrap();
+    assert_eq!(sandbox.copy().read_dir().unwrap().count(), 0);
+    sandbox.receive(&stream(None, &a).await).unwrap();
     refuses(stream(Some(&b), &c).await, "--from s1");
     refuses(f.try_stream((Some(&a), &b), &Scope { dir: path("d"), only: None }, 0).await.unwrap(), "--dir");
     let next = stream(Some(&a), &b).await;
     refuses(next[..next.len() - 1].to_vec(), "cut off");
     refuses(stream(Some(&a), &c).await, "FS@s2 --from s1 --resume 1");
-    Target::open(&room.copy(), NO_SYNC).unwrap().forget_stream().unwrap();
-    assert_eq!(TargetState::of(&room.copy()).unwrap().partial(), None);
-    let _other = Target::open(&room.copy(), NO_SYNC).unwrap();
+    Target::open(&sandbox.copy(), NO_SYNC).unwrap().forget_stream().unwrap();
+    assert_eq!(TargetState::of(&sandbox.copy()).unwrap().partial(), None);
+    let _other = Target::open(&sandbox.copy(), NO_SYNC).unwrap();
     refuses(next, "another stream");
 }
 
 #[tokio::test]
 async fn restoring_one_name_spares_the_others() {
-    let (f, room) = (fixture(&[1000]).await, Room::new());
+    let (f, sandbox) = (fixture(&[1000]).await, Sandbox::new());
     let files = [f.file(b"wanted").await, f.file(b"other").await];
     let old = f.snap();
     for file in files {
@@ -304,19 +305,19 @@ async fn restoring_one_name_spares_the_others() {
     }
     f.move_to("wanted", "moved", RenameFlags::Replace).await;
     let new = f.snap();
-    room.receive(&f.try_stream((None, &new), &Scope::default(), 0).await.unwrap()).unwrap();
-    room.restore(&f.try_stream((Some(&new), &old), &Scope { dir: path(""), only: Some("wanted".into()) }, 0).await.unwrap());
-    assert_eq!(["wanted", "other", "moved"].map(|name| room.copy().join(name).metadata().unwrap().len()), [0, 9, 9]);
+    sandbox.receive(&f.try_stream((None, &new), &Scope::default(), 0).await.unwrap()).unwrap();
+    sandbox.restore(&f.try_stream((Some(&new), &old), &Scope { dir: path(""), only: Some("wanted".into()) }, 0).await.unwrap());
+    assert_eq!(["wanted", "other", "moved"].map(|name| sandbox.copy().join(name).metadata().unwrap().len()), [0, 9, 9]);
 }
 
 /// No file system takes such a long symbolic link.
 #[test]
 fn force_skips_a_refused_file_for_good() {
-    let room = Room::new();
+    let sandbox = Sandbox::new();
     let receive = |may_skip, records: &[Record]| {
         let (mut encoder, subject) = (Encoder::default(), Subject::default());
         assert!([&[Record::Begin(subject.clone(), 0)], records, &[Record::End]].concat().iter().all(|own| encoder.add(own)));
-        let mut target = Target::open(&room.copy(), NO_SYNC)?;
+        let mut target = Target::open(&sandbox.copy(), NO_SYNC)?;
         target.may_skip = may_skip;
         target.receive(&mut Decoder::open(&encoder.bytes[..])?.0, &subject, 0).map(|omissions| omissions.skipped.map(|all| all.0))
     };
@@ -324,12 +325,12 @@ fn force_skips_a_refused_file_for_good() {
     let records = [make("bad", FileKind::Symlink, &"x".repeat(5000)), make("good", FileKind::File, "")];
     assert!(matches!(receive(false, &records), Err(ReceiveError::File(..))));
     assert_eq!(receive(true, &records).unwrap(), Some(1));
-    assert!(room.copy().join("good").exists());
+    assert!(sandbox.copy().join("good").exists());
     assert_eq!(receive(false, &[&records[..], &[Record::Facts(path("bad"), Facts::default())]].concat()).unwrap(), Some(1));
 
     let beyond = [Record::Facts(path("bad"), Facts::default()), Record::Write(path("good"), i64::MAX as u64, "x".into())];
     assert_eq!(receive(false, &[records.clone(), beyond].concat()).unwrap(), Some(1));
-    assert!(!room.copy().join("good").exists());
+    assert!(!sandbox.copy().join("good").exists());
 
     // The stream continues, so these records follow the four that the target has.
     let then = |last: &[Record]| receive(false, &[&records[..], &records, last].concat());
@@ -347,8 +348,8 @@ fn force_skips_a_refused_file_for_good() {
 /// The target has a symbolic link to a directory beside it, and one to a file there.
 #[test]
 fn no_record_reaches_outside_the_target() {
-    let room = Room::new();
-    let (outside, rights) = (room.0.0.join("outside"), room.rights());
+    let sandbox = Sandbox::new();
+    let (outside, rights) = (sandbox.0.0.join("outside"), sandbox.rights());
     std::fs::create_dir(&outside).unwrap();
     std::fs::write(outside.join("f"), "mine").unwrap();
     let before = of_directory(&outside, rights);
@@ -378,7 +379,7 @@ fn no_record_reaches_outside_the_target() {
             let mut encoder = Encoder::default();
             let all = [Record::Begin(Subject::default(), 0)].into_iter().chain(made).chain(attempt.clone()).chain([Record::End]);
             assert!(all.into_iter().all(|record| encoder.add(&record)));
-            let target = Target::open(&room.copy(), NO_SYNC).unwrap();
+            let target = Target::open(&sandbox.copy(), NO_SYNC).unwrap();
             let result = apply(&target, &encoder.bytes);
             assert!(result.is_err() || !leaving.contains(&text), "{attempt:?}");
             assert_eq!(of_directory(&outside, rights), before, "{attempt:?}");

@@ -21,7 +21,7 @@ use std::os::unix::fs::FileExt;
 
 pub(super) const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 pub(super) const HANDLE: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
-const BARRING: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
+const FORBIDDING: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
 /// The most zeros that the receiver writes for one hole, if the target knows no holes.
 const ZEROS_MAX: u64 = 1 << 40;
 /// This file in the staging directory tells all runs of a stream which inodes wait at the top of a directory quota.
@@ -65,7 +65,7 @@ pub(super) fn change_flags(inode: &OwnedFd, change: impl Fn(IFlags) -> IFlags) -
 
 /// Lifts all that keeps the owner from changing an inode. The step that needs this reports any failure.
 fn unlock(inode: &OwnedFd) {
-    let _ = change_flags(inode, |flags| flags - BARRING);
+    let _ = change_flags(inode, |flags| flags - FORBIDDING);
     let Ok(stat) = fs::fstat(inode) else { return };
     let wanted = match FileType::from_raw_mode(stat.st_mode) {
         FileType::Directory => Mode::RWXU,
@@ -117,10 +117,10 @@ pub(super) fn make_directory(dir: &OwnedFd, name: &str) -> io::Result<OwnedFd> {
 
 /// Removes an empty directory. The one above keeps its times and its flags.
 pub(super) fn remove_unseen(dir: &OwnedFd, name: &str) -> io::Result<()> {
-    let barring = fs::ioctl_getflags(dir).unwrap_or(IFlags::empty()) & BARRING;
-    let _ = change_flags(dir, |flags| flags - barring);
+    let forbidding = fs::ioctl_getflags(dir).unwrap_or(IFlags::empty()) & FORBIDDING;
+    let _ = change_flags(dir, |flags| flags - forbidding);
     let removed = keeping_times(dir, || fs::unlinkat(dir, name, AtFlags::REMOVEDIR));
-    removed.and(change_flags(dir, |flags| flags | barring))
+    removed.and(change_flags(dir, |flags| flags | forbidding))
 }
 
 /// The name of an inode that waits outside the staging directory.

@@ -86,7 +86,7 @@ impl<'a> Examiner<'a> {
             tell();
         }
         walk.miscount().into_iter().for_each(|problem| self.report.add(ino, problem));
-        if ino == self.fs.root() || inode.is_ledger() || inode.age.until.is_some() {
+        if ino == self.fs.root() || inode.is_quota_file() || inode.age.until.is_some() {
             Ok(())
         } else if inode.is_orphan() {
             self.orphan(&inode, has_names).await

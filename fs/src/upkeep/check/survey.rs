@@ -96,7 +96,7 @@ impl<'a> Survey<'a> {
 
     async fn add_inode(&mut self, inode: &Inode, report: &mut Report, tell: &mut (dyn FnMut() + Send)) -> Result<()> {
         let (ino, mut walk) = (inode.ino, Walk::new(inode, self.fs.hash));
-        let is_live = inode.age.until.is_none() && !inode.is_ledger();
+        let is_live = inode.age.until.is_none() && !inode.is_quota_file();
         let mut is_suspect = is_live && (inode.is_orphan() || (inode.is_directory() && inode.links > 1));
         while let Some(part) = walk.next(&self.disk).await? {
             is_suspect |= !part.problems.is_empty();

@@ -146,7 +146,7 @@ impl FileSystem {
             }
         }
         // Early data has the tags of its file too, and its writer frees it when the link fails.
-        let _bar = if found.is_empty() { None } else { Some(self.disk().lock_out_early_data().await?) };
+        let _lockout = if found.is_empty() { None } else { Some(self.disk().lock_out_early_data().await?) };
         // An inode that a repair has replaced may have a mark in its generation.
         let (mut sweep, marks) = (Sweep::new(self.disk()), (u64::from(self.disk().snapshots().made.0) + 1).next_power_of_two());
         while !found.is_empty()

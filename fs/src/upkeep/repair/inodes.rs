@@ -138,7 +138,7 @@ impl FileSystem {
                 inode.overflow.push(block);
             }
         }
-        if was_named && inode.is_orphan() && inode.has_room_for_record() {
+        if was_named && inode.is_orphan() && inode.has_space_for_record() {
             inode.add_record(own_parent(ino), b"");
         }
         if damage(xattr::expected_flags(source, &Inode { attribute_block: 0, ..inode.clone() }).await)?.is_err() {

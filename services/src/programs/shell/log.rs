@@ -62,8 +62,8 @@ pub(crate) fn read(path: &Path, part: Part) -> io::Result<Excerpt> {
     }
     let mut lines: Vec<String> = String::from_utf8_lossy(&bytes).lines().map(printable).collect();
     if let Part::Last(count) = part {
-        let is_cut = start > 0 && lines.len() > 1;
-        lines.drain(..lines.len().saturating_sub(count).max(is_cut.into()));
+        let is_truncated = start > 0 && lines.len() > 1;
+        lines.drain(..lines.len().saturating_sub(count).max(is_truncated.into()));
     }
     Ok(Excerpt { lines, end: start + bytes.len() as u64 })
 }

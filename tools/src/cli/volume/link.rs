@@ -134,8 +134,8 @@ impl Daemon for Link {
         let (dir, what) = (self.mounts.join(fs), || format!("cannot mount {fs} below {}", self.mounts.display()));
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.mounts).context(what)?;
         // The driver's threads and the commands may all want it at once.
-        let turn = std::fs::File::open(&self.mounts).context(what)?;
-        flock(&turn, FlockOperation::LockExclusive).context(what)?;
+        let exclusive = std::fs::File::open(&self.mounts).context(what)?;
+        flock(&exclusive, FlockOperation::LockExclusive).context(what)?;
         if let Some(mount) = self.served(fs)? {
             return Ok(mount);
         }

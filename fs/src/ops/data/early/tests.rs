@@ -163,7 +163,7 @@ async fn the_collector_waits_for_the_link() {
 
 /// A copy to another site would take such blocks for unchanged since the snapshot.
 #[tokio::test(start_paused = true)]
-async fn data_before_a_cut_is_written_again() {
+async fn data_before_a_snapshot_is_written_again() {
     let mut pair = Pair::new(BLOCKS).await;
     pair.write(0, 0, &large(1)).await;
     let disk = pair.scene.fs.memory();

@@ -15,7 +15,7 @@ const DOUBTS: Purpose = Purpose::Compare(Comparison { is_thorough: false, mends:
 /// A source, and the copy that it sends to.
 struct Sites {
     f: Fixture,
-    room: Room,
+    sandbox: Sandbox,
     scope: Scope,
     exclude: Exclusions,
     last: Option<Snapshot>,
@@ -25,7 +25,7 @@ impl Sites {
     async fn new() -> Sites {
         Sites {
             f: fixture(&[6000]).await,
-            room: Room::new(),
+            sandbox: Sandbox::new(),
             scope: Scope::default(),
             exclude: Exclusions::default(),
             last: None,
@@ -33,11 +33,11 @@ impl Sites {
     }
 
     fn state(&self) -> TargetState {
-        TargetState::of(&self.room.copy()).unwrap()
+        TargetState::of(&self.sandbox.copy()).unwrap()
     }
 
     fn at(&self, name: &str) -> PathBuf {
-        self.room.copy().join(name)
+        self.sandbox.copy().join(name)
     }
 
     async fn write(&self, name: &str, bytes: &[u8]) -> crate::Ino {
@@ -59,7 +59,7 @@ impl Sites {
     async fn send(&mut self, purpose: Purpose) -> usize {
         let to = self.last.clone().filter(|_| matches!(purpose, Purpose::Compare(_))).unwrap_or_else(|| self.f.snap());
         let stream = self.stream(&to, purpose, 0).await;
-        self.room.receive(&stream).unwrap();
+        self.sandbox.receive(&stream).unwrap();
         self.last = Some(to);
         stream.len()
     }
@@ -80,14 +80,14 @@ impl Sites {
     }
 
     async fn assert_whole(&mut self, case: &str) {
-        assert_equal(&self.f, self.last.as_ref().unwrap(), &self.scope, &self.room, case).await;
+        assert_equal(&self.f, self.last.as_ref().unwrap(), &self.scope, &self.sandbox, case).await;
         self.send(VERIFY).await;
         assert_eq!((self.state().differences, self.state().tally.lacks), Default::default(), "{case}");
     }
 
     /// Kills the receiver before its first call, then before its second, and so on. It counts anew after each progress.
     async fn send_with_deaths(&mut self, format: u32, purpose: Purpose, save_every: Duration) {
-        let (to, old) = (self.f.snap(), of_directory(&self.room.copy(), self.room.rights()));
+        let (to, old) = (self.f.snap(), of_directory(&self.sandbox.copy(), self.sandbox.rights()));
         let (mut calls, mut stream) = (0, (u64::MAX, Vec::new()));
         loop {
             let before = self.state();
@@ -101,7 +101,7 @@ impl Sites {
                 };
                 stream.0 = position;
             }
-            let mut target = Target::open(&self.room.copy(), NO_SYNC).unwrap();
+            let mut target = Target::open(&self.sandbox.copy(), NO_SYNC).unwrap();
             target.save_every = save_every;
             CALLS_LEFT.set(Some(calls));
             let lived = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
@@ -120,7 +120,7 @@ impl Sites {
             if after.is_in_place() {
                 assert!(after.has_arrived() || purpose == Purpose::InPlace);
             } else {
-                assert_eq!(of_directory(&self.room.copy(), self.room.rights()), old);
+                assert_eq!(of_directory(&self.sandbox.copy(), self.sandbox.rights()), old);
             }
             calls = if after == before { calls + 1 } else { 0 };
         }
@@ -140,7 +140,7 @@ async fn no_death_leaves_half_a_copy() {
         let (format, purpose) = [(2, Purpose::Stage), (2, Purpose::InPlace), (1, Purpose::Stage)][seed as usize % 3];
         let save_every = [SAVE_EVERY, Duration::ZERO][seed as usize / 3 % 2];
         for round in 0..3 {
-            sites.f.churn(&mut random, 25, sites.room.rights(), &[]).await;
+            sites.f.churn(&mut random, 25, sites.sandbox.rights(), &[]).await;
             sites.send_with_deaths(if round == 0 { 2 } else { format }, purpose, save_every).await;
             sites.assert_whole(&format!("seed {seed}")).await;
             assert_eq!(sites.state().tally.moved_aside, 0, "seed {seed}");
@@ -153,7 +153,7 @@ async fn no_death_leaves_half_a_copy() {
 async fn random_steps_arrive_equal() {
     for seed in seeds(8) {
         let (mut sites, mut random) = (Sites::new().await, Prng::new(seed));
-        let (rights, case) = (sites.room.rights(), format!("seed {seed}"));
+        let (rights, case) = (sites.sandbox.rights(), format!("seed {seed}"));
         for dir in ["sub", "sub/a", "sub/b"] {
             sites.f.make_at(dir, NewNode::Directory).await;
         }
@@ -163,7 +163,7 @@ async fn random_steps_arrive_equal() {
             sites.exclude = Exclusions::new(&Vec::from_iter(patterns.iter().map(ToString::to_string))).unwrap();
             sites.f.churn(&mut random, 40, rights, &["sub"]).await;
             let stream = sites.stream(&sites.f.snap(), Purpose::Stage, 0).await;
-            assert!(sites.room.receive(&stream[..random.below(stream.len() as u64) as usize]).unwrap_err().is_of_stream());
+            assert!(sites.sandbox.receive(&stream[..random.below(stream.len() as u64) as usize]).unwrap_err().is_of_stream());
             sites.f.churn(&mut random, 10, rights, &["sub"]).await;
             sites.send([Purpose::Stage, Purpose::InPlace][round % 2]).await;
             let mut wanted = of_snapshot(&sites.f, sites.last.as_ref().unwrap(), &sites.scope.dir, rights).await;
@@ -171,7 +171,7 @@ async fn random_steps_arrive_equal() {
                 let is_below = |top: &str| at.names().take(top.split('/').count()).eq(path(top).names());
                 !at.names().any(|name| sites.exclude.has_name(name)) && !sites.exclude.paths().any(is_below)
             });
-            let mut got = of_directory(&sites.room.copy(), rights);
+            let mut got = of_directory(&sites.sandbox.copy(), rights);
             // An excluded name can be the first one of its inode.
             wanted.values_mut().chain(got.values_mut()).filter(|_| seed % 4 >= 2).for_each(|shown| shown.first = path(""));
             assert_eq!(wanted, got, "{case}");
@@ -185,20 +185,20 @@ async fn random_steps_arrive_equal() {
 async fn a_repair_mends_any_copy() {
     for seed in seeds(8) {
         let (mut sites, mut random) = (Sites::new().await, Prng::new(seed));
-        let rights = Rights { flags: false, ..sites.room.rights() };
+        let rights = Rights { flags: false, ..sites.sandbox.rights() };
         for round in 0..4 {
             sites.f.churn(&mut random, 50, rights, &[]).await;
             if round == 2 {
                 let stream = sites.stream(&sites.f.snap(), Purpose::InPlace, 0).await;
-                sites.room.receive(&stream[..stream.len() * 9 / 10]).unwrap_err();
-                Target::open(&sites.room.copy(), NO_SYNC).unwrap().drop_run().unwrap();
+                sites.sandbox.receive(&stream[..stream.len() * 9 / 10]).unwrap_err();
+                Target::open(&sites.sandbox.copy(), NO_SYNC).unwrap().drop_run().unwrap();
                 sites.last = None;
             } else {
                 sites.run().await;
             }
-            let names = Vec::from_iter(of_directory(&sites.room.copy(), rights).into_keys().skip(1));
+            let names = Vec::from_iter(of_directory(&sites.sandbox.copy(), rights).into_keys().skip(1));
             for _ in 0..names.len().min(5) {
-                let at = sites.room.copy().join(OsStr::from_bytes(&names[random.below(names.len() as u64) as usize].0));
+                let at = sites.sandbox.copy().join(OsStr::from_bytes(&names[random.below(names.len() as u64) as usize].0));
                 let is_plain = at.canonicalize().is_ok_and(|real| real == at);
                 let file = (is_plain && at.is_file()).then(|| File::options().write(true).open(&at).ok()).flatten();
                 let _ = match (random.below(5), file) {
@@ -257,13 +257,13 @@ async fn changes_during_a_break_survive() {
     sites.f.fs.rmdir(&Caller::default(), sites.f.fs.root(), b"d").await.unwrap();
     let to = sites.f.snap();
     let stream = sites.stream(&to, Purpose::Stage, 0).await;
-    sites.room.receive(&stream[..stream.len() - 1]).unwrap_err();
+    sites.sandbox.receive(&stream[..stream.len() - 1]).unwrap_err();
 
     let names = ["edited", "removed", "link", "d/new"];
     std::fs::remove_file(sites.at("link")).unwrap();
     names.iter().for_each(|name| std::fs::write(sites.at(name), "foreign").unwrap());
     let rest = sites.stream(&to, Purpose::Stage, sites.state().partial().unwrap().position).await;
-    sites.room.receive(&rest).unwrap();
+    sites.sandbox.receive(&rest).unwrap();
     sites.last = Some(to);
     sites.run().await;
     let kept = |name| {
@@ -278,7 +278,7 @@ async fn changes_during_a_break_survive() {
 async fn a_new_link_unlocks_no_directory() {
     let mut sites = Sites::new().await;
     let (dir, file) = (sites.f.make_at("d", NewNode::Directory).await, sites.write("d/f", b"text").await);
-    let locked = Flags { is_immutable: sites.room.rights().flags, is_append_only: false };
+    let locked = Flags { is_immutable: sites.sandbox.rights().flags, is_append_only: false };
     for ino in [dir, file] {
         sites.f.fs.set_flags(ino, locked).await.unwrap();
     }
@@ -293,7 +293,7 @@ async fn a_new_link_unlocks_no_directory() {
 async fn a_whole_stream_ends_old_differences() {
     let mut sites = Sites::new().await;
     sites.write("f", b"text").await;
-    sites.room.receive(&sites.stream(&sites.f.snap(), VERIFY, 0).await).unwrap();
+    sites.sandbox.receive(&sites.stream(&sites.f.snap(), VERIFY, 0).await).unwrap();
     assert_ne!(sites.state().differences.0, 0);
     sites.run().await;
     assert_eq!(sites.state().differences, Default::default());
@@ -353,7 +353,7 @@ async fn a_skipped_file_is_tried_again() {
         }
         encoder.add(&step);
     }
-    sites.room.receive(&encoder.bytes).unwrap();
+    sites.sandbox.receive(&encoder.bytes).unwrap();
     sites.last = Some(to);
     let lack = &sites.state().tally.lacks[&link.0];
     assert_eq!((lack.is_skipped, lack.note.as_ref().unwrap().path.as_str(), sites.state().pending()), (true, "/d/link", 0));
@@ -372,7 +372,7 @@ async fn a_known_refusal_is_no_difference() {
     sites.run().await;
     rustix::fs::removexattr(sites.at("f"), "user.a").unwrap();
     for (known, differences) in [(0, 1), (1, 0)] {
-        let mut target = Target::open(&sites.room.copy(), NO_SYNC).unwrap();
+        let mut target = Target::open(&sites.sandbox.copy(), NO_SYNC).unwrap();
         target.state.tally.refused.attributes = known;
         target.save().map(|()| drop(target)).unwrap();
         sites.send(VERIFY).await;
@@ -405,8 +405,8 @@ async fn a_lost_inode_is_damage() {
     sites.assert_whole("the dead name").await;
     assert_eq!(sites.state().tally.moved_aside, 1);
 
-    (sites.room, sites.last) = (Room::new(), None);
-    sites.room.receive(&sites.stream(&old, Purpose::Stage, 0).await).unwrap();
+    (sites.sandbox, sites.last) = (Sandbox::new(), None);
+    sites.sandbox.receive(&sites.stream(&old, Purpose::Stage, 0).await).unwrap();
     assert!(sites.at("other").exists() && sites.state().tally.lacks[&victim.0].is_skipped);
 }
 
@@ -477,7 +477,7 @@ fn no_step_reaches_outside_the_target() {
 async fn streams_follow_restores() {
     for seed in 0..std::env::var("FS_TRANSFER_SEEDS").map_or(4, |seeds| seeds.parse().unwrap()) {
         let (mut sites, mut random, mut taken) = (Sites::new().await, Prng::new(seed), Vec::new());
-        let rights = sites.room.rights();
+        let rights = sites.sandbox.rights();
         for round in 0..4 {
             for _ in 0..2 {
                 sites.f.churn(&mut random, 25, rights, &[]).await;
