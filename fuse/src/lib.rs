@@ -2,26 +2,26 @@
 //!
 //! - [`Server`] has the mounts of one file system, and `requests` answers the kernel.
 //! - `kernel` keeps the kernel's caches coherent, and `caller` reads what `/proc` says about a calling process.
-//! - `fence` bars the programs that have lost changes, and `outlive` lets a mount survive its daemon.
+//! - `loss_guard` blocks the programs that have lost changes, and `outlive` lets a mount survive its daemon.
 //! - `mount` makes, replaces and removes the mounts.
 
 mod caller;
-mod fence;
 mod kernel;
+mod loss_guard;
 mod mount;
 mod outlive;
 mod requests;
 mod serve;
 
 pub use caller::IsService;
-pub use fence::{BarReason, BarredProgram, Lost, LostLock};
 pub use kernel::Lifetime;
 pub use kernel::unanswered::Unanswered;
+pub use loss_guard::{BlockReason, BlockedProgram, Lost, LostLock};
 pub use mount::{
     Begun, Child, Detached, MountOptions, TRANSFER_MAX, UnknownOption, Unmount, begin, kernel_lacks, mount, remount, replace,
     split_options, unmount,
 };
-pub use outlive::handover::{Farewell, Passed, Paused, requeue};
-pub use outlive::{Ledger, OldTables, Remains, WaitingRoom};
+pub use outlive::handover::{Passed, Paused, SavedMount, requeue};
+pub use outlive::{HeldRequests, InheritedMount, MountState, OldTables};
 pub use requests::hidden_root::HiddenRoot;
 pub use serve::{Delay, EnableFlags, MountHandle, OnLoss, ServeOptions, Server, serve};

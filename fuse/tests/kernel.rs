@@ -1,7 +1,7 @@
 //! The file system over a disk in memory, as the kernel and programs see it. Needs root and /dev/fuse; passes without them.
 
 use fs::{FileSystem, FormatParams, Time};
-use fuse::{Ledger, MountHandle, MountOptions, ServeOptions, Server, Unmount, mount, replace, unmount};
+use fuse::{MountHandle, MountOptions, MountState, ServeOptions, Server, Unmount, mount, replace, unmount};
 use sld::testing::MemoryDisk;
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -15,7 +15,7 @@ use tokio::runtime::Runtime;
 struct Mounted {
     handles: Vec<MountHandle>,
     /// That of the first mount.
-    ledger: Arc<Ledger>,
+    mount_state: Arc<MountState>,
     directory: tempfile::TempDir,
     fs: Arc<FileSystem>,
     runtime: Runtime,
@@ -31,7 +31,7 @@ impl Mounted {
         }
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let directory = tempfile::tempdir().unwrap();
-        let ledger = Arc::new(Ledger::create().unwrap());
+        let mount_state = Arc::new(MountState::create().unwrap());
         let (handles, fs) = runtime.block_on(async {
             let disk = MemoryDisk::new(&[50_000]);
             let params = FormatParams {
@@ -53,15 +53,15 @@ impl Mounted {
                 let path = directory.path().join(number.to_string());
                 std::fs::create_dir(&path).unwrap();
                 let fuse = mount("test", &path, &MountOptions::default()).unwrap();
-                let ledger = if number == 0 { ledger.clone() } else { Arc::default() };
+                let mount_state = if number == 0 { mount_state.clone() } else { Arc::default() };
                 let handle =
-                    server.serve(fuse, ServeOptions { directory: Some(path), ledger, ..ServeOptions::default() }).unwrap();
+                    server.serve(fuse, ServeOptions { directory: Some(path), mount_state, ..ServeOptions::default() }).unwrap();
                 handle.ready().await.unwrap();
                 handles.push(handle);
             }
             (handles, fs)
         });
-        Some(Mounted { handles, ledger, directory, fs, runtime })
+        Some(Mounted { handles, mount_state, directory, fs, runtime })
     }
 
     fn path(&self, number: usize) -> PathBuf {
@@ -243,7 +243,7 @@ fn change_at_random(root: &Path, random: &mut impl FnMut(u64) -> u64) -> Vec<Pat
     result.map_or(Vec::new(), |()| synced)
 }
 
-/// The ledger is all that a crash leaves, and this disk confirms only what a program has flushed.
+/// The mount state is all that a crash leaves, and this disk confirms only what a program has flushed.
 ///
 /// semantics.md: "After any calls with their `fsync`s, a crash reports no loss and refuses no call."
 #[test]
@@ -257,12 +257,12 @@ fn synced_calls_leave_nothing_to_lose() {
     for step in 0..1500 {
         let paths = change_at_random(&mounted.path(step / 750), &mut random);
         if !paths.is_empty() {
-            assert!(!mounted.ledger.unsaved().is_empty(), "step {step}: a crash would hide the loss of {paths:?}");
+            assert!(!mounted.mount_state.unsaved().is_empty(), "step {step}: a crash would hide the loss of {paths:?}");
             let path = &paths[random(paths.len() as u64) as usize];
             File::open(path).and_then(|file| file.sync_all()).unwrap();
             changes += 1;
         }
-        assert_eq!(mounted.ledger.unsaved(), [].into(), "step {step}: {paths:?}");
+        assert_eq!(mounted.mount_state.unsaved(), [].into(), "step {step}: {paths:?}");
     }
     assert!(changes > 300, "only {changes} calls have succeeded");
 }

@@ -96,7 +96,7 @@ impl Node {
             disk_errors: self.disk_errors.lock().clone(),
             silent: status.disks.iter().filter(|d| d.silent).map(|d| d.disk.0).collect(),
             no_space: full_disks.chain(full_state).collect(),
-            barred: self.local_bars(),
+            blocked: self.local_bars(),
             findings: self.cluster.findings(),
             loss_marks: Some(self.losses.marks()),
             mounts: self.own_mounts(),
@@ -153,7 +153,7 @@ impl Node {
             facts.disk_errors.extend(known.disk_errors.into_iter().map(|(name, why)| (node, name, why)));
             facts.lost_block = facts.lost_block.or(known.lost_block);
             known.loss_marks.iter().for_each(|marks| self.hear_of_losses(marks));
-            facts.barred.extend(known.barred);
+            facts.blocked.extend(known.blocked);
             facts.disks.extend(known.disks);
             facts.silent.extend(known.silent);
             facts.builds.insert(node, known.build);

@@ -55,7 +55,7 @@ impl LossRecord {
     }
 
     /// Lets the barred programs continue, unless this node has a loss that is not acknowledged.
-    pub(crate) fn lift_bars(&self) {
+    pub(crate) fn unblock_programs(&self) {
         let is_clear = self.record.lock().own().next().is_none();
         if let Some(bars) = self.bars.get().and_then(Weak::upgrade).filter(|_| is_clear) {
             bars.lift();
@@ -88,8 +88,8 @@ impl LossRecord {
 
 impl Node {
     /// Lets the barred programs continue, unless this node has a loss that is not acknowledged.
-    pub fn lift_bars(&self) {
-        self.losses.lift_bars();
+    pub fn unblock_programs(&self) {
+        self.losses.unblock_programs();
     }
 
     /// Connects the record to the mounts that bar programs.
@@ -171,7 +171,7 @@ impl Node {
         let (is_news, is_acknowledged) = (*record.marks() != before, record.own().count() < own);
         drop(record);
         if is_acknowledged {
-            self.losses.lift_bars();
+            self.losses.unblock_programs();
         }
         if is_news {
             self.losses.changed.send_replace(());
@@ -221,7 +221,8 @@ impl Node {
         if let Some(bars) = self.losses.bars.get().and_then(Weak::upgrade) {
             let mut listed = BTreeSet::new();
             for loss in losses.iter_mut().rev().filter(|loss| loss.cause != Cause::Accepted) {
-                loss.barred = loss.fs.as_ref().filter(|fs| listed.insert((*fs).clone())).map_or(Vec::new(), |fs| bars.barred(fs));
+                loss.blocked =
+                    loss.fs.as_ref().filter(|fs| listed.insert((*fs).clone())).map_or(Vec::new(), |fs| bars.blocked(fs));
             }
         }
         losses
@@ -231,7 +232,7 @@ impl Node {
     pub(crate) fn local_bars(&self) -> Vec<BarStatus> {
         let (Some(bars), config) = (self.losses.bars.get().and_then(Weak::upgrade), self.config()) else { return Vec::new() };
         let name = node_name(&config, self.cluster().local());
-        BarStatus::sum_up(&name, config.filesystems.values().map(|fs| (fs.name.as_str(), bars.barred(&fs.name))))
+        BarStatus::sum_up(&name, config.filesystems.values().map(|fs| (fs.name.as_str(), bars.blocked(&fs.name))))
     }
 
     /// The losses of all nodes.
@@ -261,7 +262,7 @@ impl Node {
         let has_reverted = self.acknowledge_reverts().await?;
         self.share_losses().await;
         let acknowledged = self.losses.change(Record::acknowledge);
-        self.losses.lift_bars();
+        self.losses.unblock_programs();
         if acknowledged.is_empty() && !self.is_in_majority() {
             return Ok("this node knows no losses, but it is outside the majority; ask another node".into());
         }

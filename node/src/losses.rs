@@ -72,7 +72,7 @@ impl Drop for Inherited<'_> {
         }
         drop(inherited);
         // An administrator may have acknowledged the loss before the mount continued.
-        self.record.lift_bars();
+        self.record.unblock_programs();
     }
 }
 

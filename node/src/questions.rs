@@ -159,7 +159,8 @@ pub(crate) struct NodeFacts {
     pub loss_marks: Option<Marks>,
     /// The programs that its mounts refuse after a loss.
     #[serde(default)]
-    pub barred: Vec<BarStatus>,
+    #[serde(rename = "barred")]
+    pub blocked: Vec<BarStatus>,
     /// Its paths to the other nodes, and the digest of its configuration.
     #[serde(default)]
     pub findings: cluster::node::Findings,

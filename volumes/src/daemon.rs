@@ -71,7 +71,7 @@ pub struct Snapshot {
 
 /// A program that a mount refuses after a loss.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Barred {
+pub enum Blocked {
     /// A process that still runs.
     Process {
         /// Its id.
@@ -92,7 +92,7 @@ pub enum Barred {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Broken {
     /// The barred programs, each with the name of the file system.
-    pub barred: Vec<(String, Barred)>,
+    pub blocked: Vec<(String, Blocked)>,
     /// The users whose tenancies are not held, each with the name of the file system.
     pub fenced: Vec<(String, String)>,
     /// The mounts that the daemon serves, each with the name of the file system.

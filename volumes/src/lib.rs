@@ -25,7 +25,7 @@ mod store;
 mod testing;
 
 pub use binds::{Bind, is_bind_option};
-pub use daemon::{Access, Barred, Broken, Daemon, Grant, PartReport, Report, Snapshot, Tenancy, Usage};
+pub use daemon::{Access, Blocked, Broken, Daemon, Grant, PartReport, Report, Snapshot, Tenancy, Usage};
 pub use error::{Context, Error, Kind, Result};
 pub use names::{FS_NAME, Handle, Name};
 pub use serve::{Part, serve};

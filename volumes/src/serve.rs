@@ -5,7 +5,7 @@
 use crate::binds::Client;
 use crate::dir::if_there;
 use crate::heal::Round;
-use crate::{Barred, Bind, Broken, Context, Error, Kind, PartReport, Report, Result, Volumes, clock, docker, kubernetes};
+use crate::{Bind, Blocked, Broken, Context, Error, Kind, PartReport, Report, Result, Volumes, clock, docker, kubernetes};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -140,8 +140,8 @@ impl Driver {
         loop {
             // Nothing can heal without the daemon.
             if let Ok(broken) = self.volumes.daemon.broken() {
-                let own = Barred::Process { pid: std::process::id(), has_only_lost_lock: false };
-                if broken.barred.iter().any(|(_, barred)| *barred == own) {
+                let own = Blocked::Process { pid: std::process::id(), has_only_lost_lock: false };
+                if broken.blocked.iter().any(|(_, blocked)| *blocked == own) {
                     *self.failure.lock() = Some(Error::new(Kind::Failed, "the driver has lost data, and must start afresh"));
                 }
                 if broken != last || !broken.fenced.is_empty() || clock::now() >= due {

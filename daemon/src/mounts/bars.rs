@@ -4,7 +4,7 @@
 
 use crate::units::{self, Sightings};
 use fuse::Server;
-use node::report::losses::{BarReason, BarredProgram, Bars};
+use node::report::losses::{Bars, BlockReason, BlockedProgram};
 use node::report::names::show_name;
 use node::report::tenancies::{BrokenProgram, RefusedGroup};
 use parking_lot::Mutex;
@@ -34,7 +34,7 @@ pub(crate) struct MountBars {
 #[derive(Default)]
 struct Found {
     /// By file system.
-    programs: BTreeMap<String, Vec<Barred>>,
+    programs: BTreeMap<String, Vec<Blocked>>,
     /// The time of the last refusal, by file system and control group.
     refused: BTreeMap<(String, String), Duration>,
     sightings: Sightings,
@@ -43,7 +43,7 @@ struct Found {
 }
 
 /// A program with its control group.
-type Barred = (BarredProgram, Option<String>);
+type Blocked = (BlockedProgram, Option<String>);
 
 impl MountBars {
     pub(super) fn add(&self, fs: &str, server: &Arc<Server>) {
@@ -71,8 +71,8 @@ impl MountBars {
     /// The barred processes, and the control groups that have got a refusal lately.
     pub(super) fn broken(&self) -> (Vec<BrokenProgram>, Vec<RefusedGroup>) {
         let (found, now, mut programs) = (self.found.lock(), units::now(), Vec::new());
-        for (fs, barred) in &found.programs {
-            for (BarredProgram { pid, command, reason, was_refused, .. }, control_group) in barred.iter().cloned() {
+        for (fs, blocked) in &found.programs {
+            for (BlockedProgram { pid, command, reason, was_refused, .. }, control_group) in blocked.iter().cloned() {
                 programs.push(BrokenProgram { fs: fs.clone(), pid, command, control_group, reason, was_refused });
             }
         }
@@ -98,7 +98,7 @@ impl MountBars {
             let mut groups = Vec::new();
             for (fs, server) in self.servers() {
                 groups.extend(server.take_refused_groups().into_iter().map(|group| (fs.clone(), group)));
-                programs.entry(fs).or_default().extend(server.barred().into_iter().map(describe));
+                programs.entry(fs).or_default().extend(server.blocked().into_iter().map(describe));
             }
             let mut found = self.found.lock();
             groups.iter().filter_map(|(_, group)| units::unit_of(group)).for_each(|unit| found.sightings.add(unit));
@@ -112,7 +112,7 @@ impl MountBars {
 }
 
 impl Found {
-    fn replace(&mut self, begun: Duration, mut programs: BTreeMap<String, Vec<Barred>>) {
+    fn replace(&mut self, begun: Duration, mut programs: BTreeMap<String, Vec<Blocked>>) {
         if begun < self.as_of {
             return;
         }
@@ -126,16 +126,16 @@ impl Found {
     }
 }
 
-fn describe(program: fuse::BarredProgram) -> Barred {
-    let described = BarredProgram {
+fn describe(program: fuse::BlockedProgram) -> Blocked {
+    let described = BlockedProgram {
         pid: program.pid,
         session: program.session,
         command: show_name(program.name.as_bytes()),
         unit: program.control_group.as_deref().and_then(units::unit_of).map(String::from),
         reason: match program.reason {
-            fuse::BarReason::UndoneChange => BarReason::UndoneChange,
-            fuse::BarReason::SpoiledFile => BarReason::SpoiledFile,
-            fuse::BarReason::LostLock => BarReason::LostLock,
+            fuse::BlockReason::UndoneChange => BlockReason::UndoneChange,
+            fuse::BlockReason::SpoiledFile => BlockReason::SpoiledFile,
+            fuse::BlockReason::LostLock => BlockReason::LostLock,
         },
         was_refused: program.was_refused,
     };
@@ -151,12 +151,12 @@ fn old_group(pid: u32) -> Option<String> {
 }
 
 impl Bars for MountBars {
-    fn barred(&self, fs: &str) -> Vec<BarredProgram> {
+    fn blocked(&self, fs: &str) -> Vec<BlockedProgram> {
         self.found.lock().programs.get(fs).into_iter().flatten().map(|(program, _)| program.clone()).collect()
     }
 
     fn lift(&self) {
-        self.servers().iter().for_each(|(_, server)| server.lift_bars());
+        self.servers().iter().for_each(|(_, server)| server.unblock_programs());
         let mut found = self.found.lock();
         found.replace(units::now(), BTreeMap::new());
         found.sightings.units.clear();

@@ -8,7 +8,7 @@ use super::restart::Handed;
 use super::serve::Session;
 use super::{Mounts, Remembered};
 use fs::FileSystem;
-use fuse::{Ledger, Remains};
+use fuse::{InheritedMount, MountState};
 use node::failure::{Context, Outcome};
 use node::losses::Inherited;
 use node::report::events::Kind;
@@ -32,7 +32,10 @@ impl Held {
     pub(crate) fn find(holders: &MountHolders, handed: &[Handed]) -> Vec<Held> {
         let inherited: Vec<_> = handed.iter().flat_map(|mount| &mount.session.holder).map(MountHolder::process).collect();
         let held = |(holder, parcel): (MountHolder, Parcel)| {
-            let recorded = Ledger::open(parcel.ledger.as_fd()).iter().flat_map(|ledger| ledger.unsaved().into_keys()).collect();
+            let recorded = MountState::open(parcel.mount_state.as_fd())
+                .iter()
+                .flat_map(|mount_state| mount_state.unsaved().into_keys())
+                .collect();
             serde_json::from_slice(&parcel.label).ok().map(|mounted| Held { mounted, holder, parcel, recorded })
         };
         holders.find(&inherited).into_iter().filter_map(held).collect()
@@ -45,13 +48,14 @@ impl Held {
 
     /// The files that programs have open.
     pub(crate) fn open_files(&self) -> Vec<ObjectId> {
-        let remains = Ledger::open(self.parcel.ledger.as_fd()).and_then(|ledger| Remains::read(&ledger));
-        remains.map(|remains| remains.opens().objects().collect()).unwrap_or_default()
+        let inherited =
+            MountState::open(self.parcel.mount_state.as_fd()).and_then(|mount_state| InheritedMount::read(&mount_state));
+        inherited.map(|inherited| inherited.opens().objects().collect()).unwrap_or_default()
     }
 }
 
 /// Ends the holder of a mount that is gone, once the changes in its ledger are durable. It would tell of their loss in a crash.
-pub(super) async fn release_when_saved(holder: Option<MountHolder>, fs: Arc<FileSystem>, _ledger: Arc<Ledger>) {
+pub(super) async fn release_when_saved(holder: Option<MountHolder>, fs: Arc<FileSystem>, _ledger: Arc<MountState>) {
     if matches!(fs.sync().await, Err(fs::FsError::Disk(sld::DiskError::Shutdown))) {
         // The daemon records the loss itself, and then ends all holders.
         std::future::pending::<()>().await;
@@ -91,13 +95,14 @@ impl Mounts {
         self.server(mounted.source().fs).await?;
         let (_, fs) = self.node.filesystem(mounted.source().fs).await?;
         block_in_place(|| holder.take()).context(what)?;
-        let ledger = Arc::new(Ledger::open(parcel.ledger.as_fd()).context(what)?);
-        let remains = Remains::read(&ledger).context(what)?;
-        let claims = remains.claims(&fs, &ledger).await;
-        let mut lost = self.node.locks().0.reclaim(claims, Box::pin(self.node.grants_after(remains.epoch()))).await;
-        lost.extend(remains.spoiled());
+        let mount_state = Arc::new(MountState::open(parcel.mount_state.as_fd()).context(what)?);
+        let inherited = InheritedMount::read(&mount_state).context(what)?;
+        let claims = inherited.claims(&fs, &mount_state).await;
+        let mut lost = self.node.locks().0.reclaim(claims, Box::pin(self.node.grants_after(inherited.epoch()))).await;
+        lost.extend(inherited.spoiled());
         let _recorded = Inherited::new(&self.node, mounted.source().fs, recorded);
-        let session = Session { fuse: parcel.fuse, predecessor: Some(remains), ledger, holder: Some(holder), hidden_root: None };
+        let session =
+            Session { fuse: parcel.fuse, predecessor: Some(inherited), mount_state, holder: Some(holder), hidden_root: None };
         self.serve(&mounted.fs, &mounted.dir, mounted.options, session).await.map(|()| lost.len())
     }
 }

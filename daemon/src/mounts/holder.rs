@@ -22,7 +22,7 @@ use super::loss_notes::Note;
 use crate::process::Process;
 use crate::settings::Settings;
 use cluster::shell::clock::{BootClock, Clock};
-use fuse::WaitingRoom;
+use fuse::HeldRequests;
 use linux::socket::{self, short_path};
 use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
@@ -52,7 +52,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(20);
 /// Everything that the next daemon needs of a mount.
 pub(crate) struct Parcel {
     pub fuse: OwnedFd,
-    pub ledger: OwnedFd,
+    pub mount_state: OwnedFd,
     /// Describes the mount. The holder does not interpret it.
     pub label: Vec<u8>,
 }
@@ -60,17 +60,17 @@ pub(crate) struct Parcel {
 impl Parcel {
     fn send(&self, mut socket: &UnixStream) -> io::Result<()> {
         socket::send(socket, b"F", Some(self.fuse.as_fd()))?;
-        socket::send(socket, b"L", Some(self.ledger.as_fd()))?;
+        socket::send(socket, b"L", Some(self.mount_state.as_fd()))?;
         socket.write_all(&[&(self.label.len() as u32).to_le_bytes(), &self.label[..]].concat())
     }
 
     fn receive(mut socket: &UnixStream) -> io::Result<Parcel> {
         let descriptor = || socket::receive(socket, &mut [0])?.1.pop().ok_or(io::Error::from(ErrorKind::UnexpectedEof));
-        let (fuse, ledger, mut length) = (descriptor()?, descriptor()?, [0; 4]);
+        let (fuse, mount_state, mut length) = (descriptor()?, descriptor()?, [0; 4]);
         socket.read_exact(&mut length)?;
         let mut label = vec![0; u32::from_le_bytes(length) as usize];
         socket.read_exact(&mut label)?;
-        Ok(Parcel { fuse, ledger, label })
+        Ok(Parcel { fuse, mount_state, label })
     }
 }
 
@@ -284,22 +284,22 @@ impl Holding<'_> {
             if heard.ends_with(&[RELEASE]) {
                 return Ok(());
             }
-            let mut room = WaitingRoom::open(&self.parcel.fuse, &self.parcel.ledger, &suspects)?;
-            daemon = self.wait(&mut room, process)?;
-            suspects = room.close()?;
+            let mut held_requests = HeldRequests::open(&self.parcel.fuse, &self.parcel.mount_state, &suspects)?;
+            daemon = self.wait(&mut held_requests, process)?;
+            suspects = held_requests.close()?;
         }
     }
 
     /// Tends the requests until a daemon takes the mount. Time does not count while a daemon is connected.
-    fn wait(&self, room: &mut WaitingRoom, mut crashed: Option<Process>) -> io::Result<UnixStream> {
+    fn wait(&self, held_requests: &mut HeldRequests, mut crashed: Option<Process>) -> io::Result<UnixStream> {
         let clock = BootClock::default();
         let (mut next, mut waited) = (None::<UnixStream>, Duration::ZERO);
         // Without its socket, no daemon could find this holder.
         while waited < self.patience && self.path.exists() {
-            room.release_signalled();
+            held_requests.release_signalled();
             let began = clock.now();
             while clock.now().since(began) < TICK {
-                room.listen(TICK)?;
+                held_requests.listen(TICK)?;
             }
             match next.take().or_else(|| self.greet()) {
                 Some(mut daemon) => match daemon.read(&mut [0]) {
@@ -310,7 +310,7 @@ impl Holding<'_> {
                 None => waited += clock.now().since(began),
             }
             if crashed.take_if(|_| waited >= EXIT_MAX).is_some_and(Process::alive) {
-                room.clear();
+                held_requests.clear();
             }
         }
         Err(io::Error::other("pulsard has not come back, so its mount returns errors from now on"))

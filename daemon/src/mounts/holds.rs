@@ -4,7 +4,7 @@
 
 use super::holder::{MountHolder, NAME, Parcel};
 use super::{Mounts, Remembered};
-use fuse::Ledger;
+use fuse::MountState;
 use node::report::events::Kind;
 use std::collections::BTreeMap;
 use std::io;
@@ -24,7 +24,7 @@ static SIGNATURE: LazyLock<u64> = LazyLock::new(crate::host::wall_ns);
 pub(crate) struct Hold {
     mounted: Remembered,
     fuse: OwnedFd,
-    ledger: Arc<Ledger>,
+    mount_state: Arc<MountState>,
     pub(super) holder: Option<MountHolder>,
     /// Whether the last look has missed the holder.
     is_missed: bool,
@@ -43,12 +43,12 @@ impl Mounts {
         &self,
         mounted: &Remembered,
         fuse: OwnedFd,
-        ledger: Arc<Ledger>,
+        mount_state: Arc<MountState>,
         holder: Option<MountHolder>,
         has_crashed: bool,
     ) -> Hold {
-        ledger.sign(*SIGNATURE);
-        let mut hold = Hold { mounted: mounted.clone(), fuse, ledger, holder, is_missed: false };
+        mount_state.sign(*SIGNATURE);
+        let mut hold = Hold { mounted: mounted.clone(), fuse, mount_state, holder, is_missed: false };
         if !has_crashed && let Err(e) = self.renew(&mut hold) {
             self.report_unheld(&hold, &e);
         }
@@ -57,14 +57,14 @@ impl Mounts {
 
     fn renew(&self, hold: &mut Hold) -> io::Result<()> {
         // The slow step comes first, so that the mount is without a holder only for a moment.
-        let ledger = hold.ledger.share().filter(|_| self.holders.are_wanted());
-        let started = ledger.map(|ledger| (block_in_place(|| self.holders.start()), ledger));
+        let mount_state = hold.mount_state.share().filter(|_| self.holders.are_wanted());
+        let started = mount_state.map(|mount_state| (block_in_place(|| self.holders.start()), mount_state));
         if let Some(previous) = hold.holder.take() {
             self.holders.retire(previous.process());
         }
-        let Some((holder, ledger)) = started else { return Ok(()) };
+        let Some((holder, mount_state)) = started else { return Ok(()) };
         let (holder, parcel) =
-            (holder?, Parcel { fuse: hold.fuse.try_clone()?, ledger, label: serde_json::to_vec(&hold.mounted)? });
+            (holder?, Parcel { fuse: hold.fuse.try_clone()?, mount_state, label: serde_json::to_vec(&hold.mounted)? });
         block_in_place(|| holder.give(&parcel)).inspect_err(|_| self.holders.retire(holder.process()))?;
         hold.holder = Some(holder);
         Ok(())

@@ -7,7 +7,7 @@ use super::Remembered;
 use super::holder::Parcel;
 use crate::host::wall_ns;
 use crate::settings::{Settings, write_atomically};
-use fuse::Ledger;
+use fuse::MountState;
 use node::report::losses::{Cause, Loss, LostFile, Record};
 use node::{Node, RECORD_FILE};
 use serde::de::DeserializeOwned;
@@ -48,15 +48,15 @@ impl Note {
     /// The loss that the ledger of a crashed daemon shows, if any.
     pub(crate) fn of(parcel: &Parcel) -> Option<Note> {
         let mounted = serde_json::from_slice::<Remembered>(&parcel.label);
-        let (Ok(mounted), Ok(ledger)) = (mounted, Ledger::open(parcel.ledger.as_fd())) else {
+        let (Ok(mounted), Ok(mount_state)) = (mounted, MountState::open(parcel.mount_state.as_fd())) else {
             return Some(Note::unbounded(Cause::Crash));
         };
-        let unsaved = ledger.unsaved();
+        let unsaved = mount_state.unsaved();
         let file =
             |(ino, generation): (&u64, &Option<u64>)| LostFile { inode: *ino, generation: *generation, ..LostFile::default() };
         let loss = Loss::of(now_ms(), Cause::Crash, &mounted.fs, unsaved.iter().map(file).collect());
         // A daemon crashes only once, and all its ledgers of a file system have the same inodes.
-        let identity = format!("{} {} {:?}", mounted.fs, ledger.signature(), unsaved.keys());
+        let identity = format!("{} {} {:?}", mounted.fs, mount_state.signature(), unsaved.keys());
         (!unsaved.is_empty()).then(|| Note::new(&identity, loss))
     }
 

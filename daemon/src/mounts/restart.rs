@@ -18,7 +18,7 @@ use crate::disks::labels::Labels;
 use crate::settings::Settings;
 use cluster::Layer;
 use fs::ops::Opens;
-use fuse::{Farewell, Ledger, OldTables, Passed, Paused, Remains, Unanswered};
+use fuse::{InheritedMount, MountState, OldTables, Passed, Paused, SavedMount, Unanswered};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use node::Notice;
 use node::failure::{Context, Failure, Outcome, bail};
@@ -113,13 +113,13 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
     let missing = || io::Error::other("a descriptor is missing");
     let mut unanswered = Vec::<Vec<Unanswered>>::new();
     let (locks, opens, saved) = if *version >= 3 {
-        let (Saved::<Farewell> { locks, opens, mounts }, rest) = postcard::take_from_bytes(body).map_err(io::Error::other)?;
+        let (Saved::<SavedMount> { locks, opens, mounts }, rest) = postcard::take_from_bytes(body).map_err(io::Error::other)?;
         if *version > PREVIOUS {
             unanswered = postcard::from_bytes(rest).map_err(io::Error::other)?;
         }
-        let with_ledger = |(number, (mounted, farewell))| {
-            let (_, ledger) = take(&|name| name == format!("ledger-{number}")).ok_or_else(missing)?;
-            Ok((mounted, (Ledger::open(ledger.as_fd())?, farewell)))
+        let with_ledger = |(number, (mounted, saved_mount))| {
+            let (_, mount_state) = take(&|name| name == format!("ledger-{number}")).ok_or_else(missing)?;
+            Ok((mounted, (MountState::open(mount_state.as_fd())?, saved_mount)))
         };
         (locks, opens, mounts.into_iter().enumerate().map(with_ledger).collect::<io::Result<Vec<_>>>()?)
     } else {
@@ -130,13 +130,16 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
         (locks, opens, mounts.into_iter().map(convert).collect::<io::Result<_>>()?)
     };
     let (mut mounts, mut unanswered) = (Vec::new(), unanswered.into_iter());
-    for (number, (mounted, (ledger, farewell))) in saved.into_iter().enumerate() {
+    for (number, (mounted, (mount_state, saved_mount))) in saved.into_iter().enumerate() {
         let (mount, holder) = ([format!("mount-{number}"), format!("listed-{number}")], format!("holder-{number}-"));
         let (_, fuse) = take(&|name| mount.iter().any(|mount| name == mount)).ok_or_else(missing)?;
         let holder =
             take(&|name| name.starts_with(&holder)).and_then(|(name, fd)| MountHolder::inherit(&name[holder.len()..], fd));
-        let predecessor = Some(Remains::after_restart(&ledger, farewell, unanswered.next().unwrap_or_default())?);
-        mounts.push(Handed { mounted, session: Session { fuse, predecessor, ledger: ledger.into(), holder, hidden_root: None } });
+        let predecessor = Some(InheritedMount::after_restart(&mount_state, saved_mount, unanswered.next().unwrap_or_default())?);
+        mounts.push(Handed {
+            mounted,
+            session: Session { fuse, predecessor, mount_state: mount_state.into(), holder, hidden_root: None },
+        });
     }
     Ok(Inherited { locks, opens, mounts, sockets: fds })
 }
@@ -268,12 +271,12 @@ impl Commands {
         let (has_holders, mut all_paused) = (passing.iter().all(|mount| mount.holder.is_some()), Vec::new());
         let mut requests = Vec::new();
         for (number, Passing { mounted, paused, holder }) in passing.into_iter().enumerate() {
-            let Passed { fuse, ledger, farewell, unanswered } = paused.save(version > PREVIOUS).context(what)?;
+            let Passed { fuse, mount_state, saved_mount, unanswered } = paused.save(version > PREVIOUS).context(what)?;
             let name = if unanswered.is_some() { "listed" } else { "mount" };
             requests.push(unanswered.unwrap_or_default());
-            fds.extend([(format!("{name}-{number}"), fuse), (format!("ledger-{number}"), ledger)]);
+            fds.extend([(format!("{name}-{number}"), fuse), (format!("ledger-{number}"), mount_state)]);
             fds.extend(holder.map(|(name, socket)| (format!("holder-{number}-{name}"), socket)));
-            saved.mounts.push((mounted, farewell));
+            saved.mounts.push((mounted, saved_mount));
             all_paused.push(paused);
         }
         if before.is_none() || before != life() {

@@ -67,7 +67,7 @@ impl Mounts {
             }
         }
         // An administrator may have acknowledged a loss while the bars were on their way.
-        self.node.lift_bars();
+        self.node.unblock_programs();
         if had_locks && !self.node.locks().0.has_inherited() {
             let text = "the cluster did not wait for this node, so its file locks are lost; restart the programs that held them";
             self.note_failed_handover(text.into());

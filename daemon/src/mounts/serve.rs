@@ -4,7 +4,7 @@ use super::holder::MountHolder;
 use super::{Mounts, Remembered, Source, crash, stop, table};
 use cluster::config::{Level, SnapshotPoint, Work};
 use fs::FileSystem;
-use fuse::{EnableFlags, HiddenRoot, Ledger, MountHandle, Remains, ServeOptions};
+use fuse::{EnableFlags, HiddenRoot, InheritedMount, MountHandle, MountState, ServeOptions};
 use linux::mounts::Mounted;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use node::SnapshotHold;
@@ -27,8 +27,8 @@ const AGAIN: Duration = Duration::from_secs(1);
 /// A connection to the kernel that the daemon is about to serve.
 pub(super) struct Session {
     pub fuse: OwnedFd,
-    pub predecessor: Option<Remains>,
-    pub ledger: Arc<Ledger>,
+    pub predecessor: Option<InheritedMount>,
+    pub mount_state: Arc<MountState>,
     /// The holder that a previous daemon has started. It keeps the mount if this daemon fails to start.
     pub holder: Option<MountHolder>,
     /// For a new mount that another process has yet to put on its directory.
@@ -37,9 +37,10 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) fn new(fuse: OwnedFd, is_detached: bool) -> Session {
-        let ledger = Ledger::create().inspect_err(|e| tracing::warn!("a mount will survive no restart and no crash: {e}"));
-        let (ledger, hidden_root) = (Arc::new(ledger.unwrap_or_default()), is_detached.then(HiddenRoot::default));
-        Session { fuse, predecessor: None, ledger, holder: None, hidden_root }
+        let mount_state =
+            MountState::create().inspect_err(|e| tracing::warn!("a mount will survive no restart and no crash: {e}"));
+        let (mount_state, hidden_root) = (Arc::new(mount_state.unwrap_or_default()), is_detached.then(HiddenRoot::default));
+        Session { fuse, predecessor: None, mount_state, holder: None, hidden_root }
     }
 }
 
@@ -99,7 +100,7 @@ impl Mounts {
     pub(super) async fn serve(self: &Arc<Self>, fs: &str, dir: &Path, options: Vec<String>, session: Session) -> Outcome<()> {
         let (source, what) = (Source::of(fs), || format!("cannot serve {fs}"));
         let server = self.server(source.fs).await?;
-        let pinned = match session.ledger.pinned() {
+        let pinned = match session.mount_state.pinned() {
             None => source.pin(&self.node).await?,
             inherited => inherited,
         };
@@ -116,9 +117,9 @@ impl Mounts {
         };
         let serve = self.serve_options(self.node.sld().disk(fs_id), dir, &options, &session, pinned)?;
         let serve = ServeOptions { is_read_only: services::is_reserved(source.fs), ..serve };
-        let Session { fuse, predecessor, ledger, holder, hidden_root } = session;
+        let Session { fuse, predecessor, mount_state, holder, hidden_root } = session;
         let for_holder = fuse.try_clone().context(what)?;
-        let has_crashed = predecessor.as_ref().is_some_and(Remains::is_of_crash);
+        let has_crashed = predecessor.as_ref().is_some_and(InheritedMount::is_of_crash);
         let (continues, opens_devices) = (predecessor.is_some(), serve.opens_devices.clone());
         let (handle, delay) = server.resume(fuse, serve, predecessor).context(what)?;
         let handle = Arc::new(Served { handle: Some(handle), opens_devices });
@@ -142,13 +143,13 @@ impl Mounts {
             until_attached(fs, dir, &hidden_root, &handle).await?;
         }
         let mounted = Remembered::find(fs, dir, options)?;
-        let hold = self.hold(&mounted, for_holder, ledger.clone(), holder, has_crashed);
+        let hold = self.hold(&mounted, for_holder, mount_state.clone(), holder, has_crashed);
         let id = self.add(mounted, handle.clone());
         holds.insert(id, hold);
         drop((delay, holds));
         self.remember();
         self.events().add(Kind::Mount, false, format!("{fs} is mounted on {}", dir.display()));
-        tokio::spawn(Mounts::follow(Arc::downgrade(self), id, handle, opened, ledger, snapshot_hold));
+        tokio::spawn(Mounts::follow(Arc::downgrade(self), id, handle, opened, mount_state, snapshot_hold));
         Ok(())
     }
 
@@ -170,7 +171,7 @@ impl Mounts {
             locks: Some(self.node.locks()),
             locks_per_user: self.locks_per_user,
             notices: Some(self.node.notices()),
-            ledger: session.ledger.clone(),
+            mount_state: session.mount_state.clone(),
             hidden_root: session.hidden_root.clone(),
             pinned,
             enable_flags: self.enable_flags(),
@@ -208,13 +209,13 @@ impl Mounts {
         id: u64,
         handle: Arc<Served>,
         fs: Arc<FileSystem>,
-        ledger: Arc<Ledger>,
+        mount_state: Arc<MountState>,
         _hold: Option<SnapshotHold>,
     ) {
         let failure = handle.ended().await;
         let Some(this) = this.upgrade() else { return };
         let holder = this.holds().await.remove(&id).and_then(|hold| hold.holder);
-        tokio::spawn(crash::release_when_saved(holder, fs, ledger));
+        tokio::spawn(crash::release_when_saved(holder, fs, mount_state));
         let gone = {
             let mut state = this.state.lock();
             let gone = if state.stopping { None } else { state.live.remove(&id) };

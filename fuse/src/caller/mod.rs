@@ -12,7 +12,7 @@ mod syscall;
 
 pub(super) use process::{Fate, SessionId, Ticks};
 pub use programs::IsService;
-pub(super) use programs::{Actor, Actors, Census, Elder, LOOK_MAX, Program};
+pub(super) use programs::{Actor, Actors, Census, LOOK_MAX, OldestProcess, Program};
 pub(super) use rights::Rights;
 
 /// A thread that waits for a reply, by its id; 0 stands for none. The daemon cannot inspect threads in other process namespaces.

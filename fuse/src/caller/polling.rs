@@ -5,7 +5,7 @@
 //! | a mount that a daemon up to 0.2.0 has served | That daemon has switched INTERRUPT off for the whole connection. |
 //! | a request that was interrupted before | The kernel sends one INTERRUPT, and none for a later kill. |
 //! | reads and writes | The kernel may send them in the background, and interrupts no such request. |
-//! | a mount without a daemon | Its holder serves mounts of all ages. |
+//! | a mount without a daemon | Its descriptor keeper serves mounts of all ages. |
 //!
 //! Excludes: threads that cannot be seen from here (another process namespace). They wait for the reply.
 

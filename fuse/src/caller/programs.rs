@@ -21,7 +21,7 @@ pub(crate) const LOOK_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of threads whose next calls need no look into `/proc`.
 const THREADS_MAX: usize = 4096;
 
-/// The id of a session, or a hash of the path of a control group. The ledger stores it.
+/// The id of a session, or a hash of the path of a control group. The mount state stores it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Program(pub(crate) u64);
 
@@ -161,27 +161,31 @@ impl Census {
     }
 
     /// `None` if a program has ended. This can wait for the mount.
-    pub(crate) fn elder(&mut self, program: Program) -> Option<Elder> {
-        let elder = |process: &Thread| {
+    pub(crate) fn oldest_process(&mut self, program: Program) -> Option<OldestProcess> {
+        let oldest_process = |process: &Thread| {
             let started = process.started()?;
             // No session gets the id of one that has processes. So only a leader can show that a session is new.
             let since = if program.is_group() || program.0 == u64::from(process.0) { started } else { Ticks(0) };
-            Some(Elder { process: *process, started, since })
+            Some(OldestProcess { process: *process, started, since })
         };
-        let members = self.members(program).iter().filter_map(elder);
-        if program.is_group() { members.min_by_key(|elder| elder.since) } else { members.max_by_key(|elder| elder.since) }
+        let members = self.members(program).iter().filter_map(oldest_process);
+        if program.is_group() {
+            members.min_by_key(|oldest_process| oldest_process.since)
+        } else {
+            members.max_by_key(|oldest_process| oldest_process.since)
+        }
     }
 }
 
 /// The process that shows since when a program runs. A service that has restarted has its old control group, but no old process.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Elder {
+pub(crate) struct OldestProcess {
     process: Thread,
     started: Ticks,
     pub(crate) since: Ticks,
 }
 
-impl Elder {
+impl OldestProcess {
     /// Much cheaper than a new census. This can wait for the mount.
     pub(crate) fn is_still_in(&self, program: Program) -> bool {
         self.process.started() == Some(self.started) && program.counterpart(self.process) == Some(program)

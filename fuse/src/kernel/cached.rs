@@ -7,7 +7,7 @@
 //! Invariants:
 //! - `attributes` is set before the daemon sends a cacheable reply. Only code that then invalidates clears it. So a revocation
 //!   never misses a reply.
-//! - While a directory's gate is shut, the kernel may not cache its attributes (`names`).
+//! - While a directory's name barrier is shut, the kernel may not cache its attributes (`names`).
 //! - An operation that began before an inode's last revocation replies with a lifetime of zero, because its token may be gone.
 //! - After a revocation the kernel may cache an inode again only when it has definitely applied a later reply (`settled`).
 //! - The kernel may cache a file's attributes only while its pages are as new, and while no thread on this node changes the data.
@@ -41,7 +41,7 @@ use super::found::Found;
 use super::names::{LATE, Names};
 pub(crate) use super::replies::{Data, Reach};
 use super::replies::{Kind, RepliesInFlight};
-use crate::outlive::ledger::{Ledger, Slot};
+use crate::outlive::mount_state::{MountState, Slot};
 use foldhash::{HashMap, HashSet};
 use fs::Attributes;
 use parking_lot::Mutex;
@@ -169,13 +169,13 @@ struct Rest {
     looking: u16,
     /// The attributes that the inode had when it was removed. A process may still hold it without having it open (as its working
     /// directory, or by `O_PATH`), and ask for them.
-    remains: Option<Box<Attributes>>,
+    last_attributes: Option<Box<Attributes>>,
 }
 
 impl Rest {
     fn is_empty(&self) -> bool {
-        let Rest { reowned_at, replies, asked, looking, remains } = self;
-        reowned_at.is_none() && replies.is_empty() && *asked == 0 && *looking == 0 && remains.is_none()
+        let Rest { reowned_at, replies, asked, looking, last_attributes } = self;
+        reowned_at.is_none() && replies.is_empty() && *asked == 0 && *looking == 0 && last_attributes.is_none()
     }
 }
 
@@ -407,7 +407,7 @@ pub(crate) fn spread(ino: u64, count: usize) -> usize {
 
 #[derive(Debug, Default)]
 struct Shard {
-    /// Boxed, so that spare room costs little when the table grows.
+    /// Boxed, so that spare space costs little when the table grows.
     inodes: HashMap<u64, Box<Inode>>,
     /// The last revocation of any inode that is not in the table.
     revoked: u64,
@@ -443,15 +443,15 @@ pub(crate) struct KernelCache {
     asking: AtomicUsize,
     /// Signals the end of a probe.
     answered: Notify,
-    ledger: Arc<Ledger>,
+    mount_state: Arc<MountState>,
 }
 
 impl KernelCache {
-    pub(crate) fn new(ledger: Arc<Ledger>) -> Self {
+    pub(crate) fn new(mount_state: Arc<MountState>) -> Self {
         KernelCache {
-            names: Names::new(ledger.clone()).into(),
+            names: Names::new(mount_state.clone()).into(),
             owners: Default::default(),
-            ledger,
+            mount_state,
             shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
             since: Instant::now(),
             moments: AtomicU64::new(1),
@@ -518,7 +518,7 @@ impl KernelCache {
             // The kernel creates a new inode, without pages. It still has to forget the look-ups of the old one.
             inode.generation = answer.generation;
             if let Some(rest) = &mut inode.rest {
-                rest.remains = None;
+                rest.last_attributes = None;
             }
             inode.set_pages(None);
             inode.set_confirmed(answer.version);
@@ -750,13 +750,13 @@ impl KernelCache {
         if let Some(inode) = self.shard(ino).lock().get_mut(&ino)
             && inode.generation == attributes.generation
         {
-            inode.rest().remains = Some(Box::new(*attributes));
+            inode.rest().last_attributes = Some(Box::new(*attributes));
         }
     }
 
     /// The attributes that an inode had when it was removed, for a process that still holds it.
-    pub(crate) fn remains(&self, ino: u64) -> Option<Attributes> {
-        self.shard(ino).lock().get(&ino)?.rest.as_ref()?.remains.as_deref().copied()
+    pub(crate) fn last_attributes(&self, ino: u64) -> Option<Attributes> {
+        self.shard(ino).lock().get(&ino)?.rest.as_ref()?.last_attributes.as_deref().copied()
     }
 
     /// Subtracts the look-ups of an inode that the kernel has forgotten.
@@ -779,7 +779,7 @@ impl KernelCache {
         if inode.lookups > 0 {
             return self.note(ino, inode);
         }
-        self.ledger.vacate(inode.slot);
+        self.mount_state.vacate(inode.slot);
         let revoked = inode.revoked;
         shard.revoked = shard.revoked.max(revoked);
         shard.inodes.remove(&ino);
@@ -905,8 +905,8 @@ impl KernelCache {
         }
     }
 
-    /// Records the loss of all tokens. Calls `act` for every inode of which the kernel may have something cached. No gate opens
-    /// before the last call has returned.
+    /// Records the loss of all tokens. Calls `act` for every inode of which the kernel may have something cached. No name barrier
+    /// opens before the last call has returned.
     pub(crate) fn revoke_all(&self, mut act: impl FnMut(u64, Forgotten)) {
         let mut names = self.names();
         let number = self.next_moment();

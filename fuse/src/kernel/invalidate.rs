@@ -12,7 +12,7 @@
 //! Invariants:
 //! - No thread that serves requests or gives up tokens purges pages or asks the kernel. The threads that do so can be killed
 //!   (`own_fds`).
-//! - Queues are bounded. A request that needs a purge waits for room without blocking a thread. An optional purge is dropped.
+//! - Queues are bounded. A request that needs a purge waits for space without blocking a thread. An optional purge is dropped.
 //!
 //! Excludes: what must be invalidated, and when (`cached`).
 
@@ -20,7 +20,7 @@ use super::cached::{Data, KernelCache, NextStep, Refresh, Revocation, spread};
 use super::own_fds::use_own_fds;
 use super::probe::{Probe, ProbeError};
 use crate::caller::Thread;
-use crate::requests::door::Door;
+use crate::requests::quiescer::Quiescer;
 use fuser::{FileAttr, INodeNo};
 use linux::Device as Number;
 use nix::errno::Errno;
@@ -238,7 +238,7 @@ impl Invalidator {
     pub(crate) fn new(
         fd: OwnedFd,
         cache: &Arc<KernelCache>,
-        door: &Arc<Door>,
+        quiescer: &Arc<Quiescer>,
         directory: Option<PathBuf>,
         root: INodeNo,
         runtime: Handle,
@@ -251,7 +251,7 @@ impl Invalidator {
             let (sender, jobs) = mpsc::channel(QUEUE_MAX);
             let (ready, started) = std::sync::mpsc::channel();
             let (fd, cache, probe, threads) = (device.0.as_raw_fd(), cache.clone(), probe.clone(), threads.clone());
-            let door = door.clone();
+            let quiescer = quiescer.clone();
             lanes.push(std::thread::Builder::new().name(name.to_owned()).spawn(move || {
                 let thread = gettid().as_raw() as u32;
                 if let Some(number) = number {
@@ -260,7 +260,7 @@ impl Invalidator {
                 match use_own_fds(fd) {
                     Ok(own) => {
                         let _ = ready.send(Ok(()));
-                        Lane { device: Device::new(own), cache, probe, thread, root }.run(jobs, &door);
+                        Lane { device: Device::new(own), cache, probe, thread, root }.run(jobs, &quiescer);
                     }
                     Err(error) => _ = ready.send(Err(error)),
                 }
@@ -274,7 +274,8 @@ impl Invalidator {
         };
         let urgent = (0..LANES).map(|n| lane(&format!("pulsar-purge-{n}"), Some(n))).collect::<io::Result<_>>()?;
         let casual = lane("pulsar-refresh", None)?;
-        // The cache owns the descriptor of the ledger, which no lane can close. So its last owner must use the process's table.
+        // The cache owns the descriptor of the mount state, which no lane can close. So its last owner must use the process's
+        // table.
         let (kept, (cache_user, users_gone)) = (cache.clone(), std::sync::mpsc::channel());
         std::thread::Builder::new().name("pulsar-lanes".to_owned()).spawn(move || {
             lanes.into_iter().for_each(|lane| _ = lane.join());
@@ -515,9 +516,9 @@ struct Lane {
 }
 
 impl Lane {
-    fn run(&self, mut jobs: mpsc::Receiver<Job>, door: &Door) {
+    fn run(&self, mut jobs: mpsc::Receiver<Job>, quiescer: &Quiescer) {
         while let Some(job) = jobs.blocking_recv() {
-            let _pass = door.enter_blocking();
+            let _pass = quiescer.enter_blocking();
             match job {
                 Job::Renew(renewal, done) => {
                     let _ = done.send(self.renew(renewal));
@@ -542,8 +543,8 @@ impl Lane {
                 Job::Greet(done) => {
                     let _ = done.send(self.probe.ask(self.root.0, 0).map(drop));
                 }
-                // A purge could wait for the page of a request at the door, in each attempt to shut it.
-                Job::Refresh(.., answer) if door.is_wanted_shut.load(std::sync::atomic::Ordering::SeqCst) => {
+                // A purge could wait for the page of a request at the quiescer, in each attempt to shut it.
+                Job::Refresh(.., answer) if quiescer.is_wanted_shut.load(std::sync::atomic::Ordering::SeqCst) => {
                     let _ = answer.send(Refresh::Later(REFRESH_AFTER));
                 }
                 Job::Refresh(ino, revocation, answer) => {
@@ -627,20 +628,20 @@ mod tests {
     use super::*;
     use crate::kernel::notifier::Notifier;
     use crate::mount::{MountOptions, mount_plain};
-    use crate::outlive::ledger::Ledger;
+    use crate::outlive::mount_state::MountState;
 
     #[tokio::test]
     #[ignore = "needs root and /dev/fuse"]
-    async fn an_ended_mount_closes_its_ledger() {
+    async fn an_ended_mount_closes_its_state() {
         let dir = tempfile::tempdir().unwrap();
         let fuse = mount_plain("test", dir.path(), &MountOptions::default()).unwrap();
         nix::mount::umount2(dir.path(), nix::mount::MntFlags::MNT_DETACH).unwrap();
-        let ledgers = || {
+        let mount_states = || {
             let links = std::fs::read_dir("/proc/self/fd").unwrap().filter_map(|fd| std::fs::read_link(fd.ok()?.path()).ok());
             links.filter(|to| to.to_string_lossy().contains("pulsar-ledger")).count()
         };
-        let before = ledgers();
-        let cache = Arc::new(KernelCache::new(Arc::new(Ledger::create().unwrap())));
+        let before = mount_states();
+        let cache = Arc::new(KernelCache::new(Arc::new(MountState::create().unwrap())));
         let invalidator = Invalidator::new(fuse, &cache, &Arc::default(), None, INodeNo(1), Handle::current()).unwrap();
         let (notifier, (end, ended)) = (Notifier::new(&invalidator, Arc::default()), std::sync::mpsc::channel::<()>());
         let (begin, begun) = oneshot::channel();
@@ -654,7 +655,7 @@ mod tests {
         tokio::time::sleep(Duration::from_millis(100)).await;
         drop(end);
         let began = tokio::time::Instant::now();
-        while ledgers() > before {
+        while mount_states() > before {
             assert!(began.elapsed() < Duration::from_secs(10), "the ledger stays open");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

@@ -1,18 +1,18 @@
-//! The names that the kernel may have cached, and the *gates* of their directories.
+//! The names that the kernel may have cached, and the *name barriers* of their directories.
 //!
 //! The kernel checks a directory's permissions before it uses a cached name in it. So it sends GETATTR first if the directory's
-//! attributes are invalid. A revocation invalidates them and *shuts* the gate. That request then waits until the kernel has lost
-//! the names that have changed, and the token can leave at once.
+//! attributes are invalid. A revocation invalidates them and *shuts* the name barrier. That request then waits until the kernel
+//! has lost the names that have changed, and the token can leave at once.
 //!
 //! Invariants:
-//! - A record lasts until the kernel has lost its name, or the name has expired. The ledger mirrors the records.
-//! - While a gate is shut, the kernel gets no new name in its directory.
+//! - A record lasts until the kernel has lost its name, or the name has expired. The mount state mirrors the records.
+//! - While a name barrier is shut, the kernel gets no new name in its directory.
 //! - A name can change only after this node has given up its inode's token. From then on it is a *suspect*. A missing name has
 //!   no inode, and always is one.
 //!
-//! Excludes: which replies are outdated (`cached`), and the wait at a gate (`requests::gate`).
+//! Excludes: which replies are outdated (`cached`), and the wait at a name barrier (`requests::name_barrier`).
 
-use crate::outlive::ledger::{CachedName, Ledger, Slot};
+use crate::outlive::mount_state::{CachedName, MountState, Slot};
 use foldhash::{HashMap, HashSet};
 use smallvec::SmallVec;
 use std::sync::Arc;
@@ -67,18 +67,18 @@ pub(crate) struct OwnChange {
     until: Option<Instant>,
 }
 
-/// The work that opens a gate. The sender's end tells the waiters that it is over.
+/// The work that opens a name barrier. The sender's end tells the waiters that it is over.
 #[derive(Clone, Debug)]
 pub(crate) struct Check {
     pub(crate) since: Instant,
     pub(crate) over: watch::Receiver<()>,
 }
 
-/// The state of a gate, for a request that has to pass it.
+/// The state of a name barrier, for a request that has to pass it.
 #[derive(Debug)]
-pub(crate) enum Gate {
+pub(crate) enum NameBarrier {
     Open,
-    /// The gate has shut at this event, and nobody works on it.
+    /// The name barrier has shut at this event, and nobody works on it.
     Unchecked(Event),
     Checking(Check),
 }
@@ -87,7 +87,7 @@ pub(crate) enum Gate {
 struct Directory {
     records: HashMap<Name, Record>,
     suspects: HashSet<Name>,
-    /// The gate is shut while `shut` is later than `checked`.
+    /// The name barrier is shut while `shut` is later than `checked`.
     shut: Event,
     checked: Event,
     check: Option<Check>,
@@ -125,12 +125,12 @@ pub(crate) struct Names {
     /// The directories and names that lead to each inode.
     places: HashMap<u64, SmallVec<[(u64, Name); 1]>>,
     last: Event,
-    ledger: Arc<Ledger>,
+    mount_state: Arc<MountState>,
 }
 
 impl Names {
-    pub(crate) fn new(ledger: Arc<Ledger>) -> Names {
-        Names { ledger, ..Names::default() }
+    pub(crate) fn new(mount_state: Arc<MountState>) -> Names {
+        Names { mount_state, ..Names::default() }
     }
 
     fn next_event(&mut self) -> Event {
@@ -173,7 +173,7 @@ impl Names {
 
     fn insert(&mut self, (directory, name): (u64, &[u8]), record: Record, is_suspect: bool) {
         let Target { node, is_directory, .. } = record.target;
-        let slot = self.ledger.note_name(&CachedName { directory, name: name.into(), node, is_directory });
+        let slot = self.mount_state.note_name(&CachedName { directory, name: name.into(), node, is_directory });
         let (name, within) = (Name::from(name), self.directories.entry(directory).or_default());
         if is_suspect || record.target == Target::MISSING {
             within.suspects.insert(name.clone());
@@ -196,11 +196,11 @@ impl Names {
                 self.places.remove(&record.target.node);
             }
         }
-        self.ledger.erase_name(record.slot);
+        self.mount_state.erase_name(record.slot);
         Some((record, is_suspect))
     }
 
-    /// Puts a record where a rename moves its name. Shuts the gate there unless the name `is_right` for certain.
+    /// Puts a record where a rename moves its name. Shuts the name barrier there unless the name `is_right` for certain.
     pub(crate) fn carry(&mut self, to: (u64, &[u8]), record: Record, is_right: bool) {
         self.insert(to, record, !is_right);
         if !is_right {
@@ -238,7 +238,8 @@ impl Names {
         self.directories.get_mut(&node).into_iter().for_each(|within| within.revoke(now, event));
     }
 
-    /// Another node may read an inode. Returns whether that shuts a gate, because it may see a change before the kernel does.
+    /// Another node may read an inode. Returns whether that shuts a name barrier, because it may see a change before the kernel
+    /// does.
     pub(crate) fn share(&mut self, now: Instant, node: u64) -> bool {
         let event = self.next_event();
         let within = self.directories.get_mut(&node).filter(|within| within.own_change(now).is_some());
@@ -287,11 +288,11 @@ impl Names {
         self.last
     }
 
-    pub(crate) fn gate(&self, directory: u64, arrival: Event) -> Gate {
+    pub(crate) fn name_barrier(&self, directory: u64, arrival: Event) -> NameBarrier {
         match self.directories.get(&directory).filter(|within| within.is_shut() && within.checked < arrival) {
-            None => Gate::Open,
-            Some(Directory { check: Some(check), .. }) => Gate::Checking(check.clone()),
-            Some(_) => Gate::Unchecked(self.last),
+            None => NameBarrier::Open,
+            Some(Directory { check: Some(check), .. }) => NameBarrier::Checking(check.clone()),
+            Some(_) => NameBarrier::Unchecked(self.last),
         }
     }
 
@@ -324,7 +325,7 @@ impl Names {
         }
     }
 
-    /// Opens a gate for the revocations up to an event. The kernel has processed `own_change` as well.
+    /// Opens a name barrier for the revocations up to an event. The kernel has processed `own_change` as well.
     pub(crate) fn open(&mut self, directory: u64, event: Event, own_change: Option<&OwnChange>) {
         if let Some(within) = self.directories.get_mut(&directory) {
             within.checked = within.checked.max(event);
@@ -332,13 +333,13 @@ impl Names {
         }
     }
 
-    /// Takes over the names in the ledger, behind shut gates. `generation` says what the kernel has for an inode.
+    /// Takes over the names in the mount state, behind shut name barriers. `generation` says what the kernel has for an inode.
     pub(crate) fn revive(&mut self, now: Instant, generation: impl Fn(u64) -> Option<u64>) {
-        for (slot, CachedName { directory, name, node, is_directory }) in self.ledger.names() {
+        for (slot, CachedName { directory, name, node, is_directory }) in self.mount_state.names() {
             let target = Target { node, generation: generation(node).unwrap_or(0), is_directory };
             // The old slot goes last, because this daemon can crash as well.
             self.tell(now, (directory, &name), target, LIFETIME_MAX, true);
-            self.ledger.erase_name(Some(slot));
+            self.mount_state.erase_name(Some(slot));
         }
         self.revoke_all();
     }

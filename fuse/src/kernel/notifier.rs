@@ -5,7 +5,7 @@
 
 use super::invalidate::{CacheUser, Device, Invalidator};
 use super::own_fds::use_own_fds;
-use crate::requests::door::Door;
+use crate::requests::quiescer::Quiescer;
 use parking_lot::Mutex;
 use std::io;
 use std::sync::{Arc, Weak, mpsc};
@@ -29,15 +29,15 @@ struct Job {
 pub(crate) struct Notifier {
     device: Arc<Device>,
     cache_user: CacheUser,
-    door: Arc<Door>,
+    quiescer: Arc<Quiescer>,
     idle: Arc<Idle>,
     free_space: Arc<Semaphore>,
 }
 
 impl Notifier {
-    pub(crate) fn new(invalidator: &Invalidator, door: Arc<Door>) -> Notifier {
+    pub(crate) fn new(invalidator: &Invalidator, quiescer: Arc<Quiescer>) -> Notifier {
         let (device, cache_user) = (invalidator.device(), invalidator.cache_user.clone());
-        Notifier { device, cache_user, door, idle: Arc::default(), free_space: Arc::new(Semaphore::new(THREADS_MAX)) }
+        Notifier { device, cache_user, quiescer, idle: Arc::default(), free_space: Arc::new(Semaphore::new(THREADS_MAX)) }
     }
 
     /// Runs a job. It continues if the caller stops waiting, and must own no descriptor, except through the mount's cache.
@@ -58,12 +58,12 @@ impl Notifier {
 
     async fn start(&self) -> io::Result<mpsc::Sender<Job>> {
         let ((thread, jobs), (ready, started)) = (mpsc::channel(), oneshot::channel());
-        let (fd, door, idle) = (self.device.number(), self.door.clone(), Arc::downgrade(&self.idle));
+        let (fd, quiescer, idle) = (self.device.number(), self.quiescer.clone(), Arc::downgrade(&self.idle));
         let cache_user = self.cache_user.clone();
         std::thread::Builder::new().name("pulsar-names".to_owned()).spawn(move || match use_own_fds(fd) {
             Ok(own) => {
                 let _ = ready.send(Ok(()));
-                serve(&Device::new(own), &jobs, &door, &idle);
+                serve(&Device::new(own), &jobs, &quiescer, &idle);
                 drop(cache_user);
             }
             Err(error) => _ = ready.send(Err(error)),
@@ -72,9 +72,9 @@ impl Notifier {
     }
 }
 
-fn serve(device: &Device, jobs: &mpsc::Receiver<Job>, door: &Door, idle: &Weak<Idle>) {
+fn serve(device: &Device, jobs: &mpsc::Receiver<Job>, quiescer: &Quiescer, idle: &Weak<Idle>) {
     for Job { work, thread, _permit } in jobs {
-        let pass = door.enter_blocking();
+        let pass = quiescer.enter_blocking();
         work(device);
         drop(pass);
         if let Some(idle) = idle.upgrade() {

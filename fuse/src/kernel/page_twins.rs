@@ -53,7 +53,7 @@ struct Page {
     began: Began,
     /// The last events that wrote the page back and that truncated it.
     written_by: u64,
-    cut_by: u64,
+    truncated_by: u64,
 }
 
 #[derive(Debug, Default)]
@@ -94,7 +94,7 @@ impl Twins {
         self.used.store(!saved.is_empty(), Ordering::SeqCst);
         let Pages { pages, of, .. } = &mut *self.pages.lock();
         for ((ino, page), twin) in saved {
-            pages.put((ino, page), Page { twin, before: None, began: Began(0), written_by: 0, cut_by: 0 });
+            pages.put((ino, page), Page { twin, before: None, began: Began(0), written_by: 0, truncated_by: 0 });
             of.entry(ino).or_default().pages.insert(page);
         }
     }
@@ -144,9 +144,13 @@ impl Twins {
             // loss.
             let lost = before.clone().filter(|_| file.lost_by > began.0);
             // If the kernel got a new size after this request began, it may still be about to truncate the page.
-            let truncated_at = old.as_ref().filter(|old| old.cut_by > began.0);
-            let (truncated_at, cut_by) = truncated_at.map_or((BLOCK_SIZE, 0), |old| (old.twin.truncated_at, old.cut_by));
-            pages.put((ino, page), Page { twin: Twin { bytes: now, truncated_at, lost }, before, began, written_by, cut_by });
+            let truncated_at = old.as_ref().filter(|old| old.truncated_by > began.0);
+            let (truncated_at, truncated_by) =
+                truncated_at.map_or((BLOCK_SIZE, 0), |old| (old.twin.truncated_at, old.truncated_by));
+            pages.put(
+                (ino, page),
+                Page { twin: Twin { bytes: now, truncated_at, lost }, before, began, written_by, truncated_by },
+            );
             file.pages.insert(page);
             if read.is_none() {
                 file.unsure.insert(page);
@@ -199,9 +203,9 @@ impl Twins {
         let Pages { pages, of, .. } = &mut *self.pages.lock();
         let Some(file) = of.get_mut(&ino).filter(|file| file.version <= sent.version) else { return };
         file.version = sent.version;
-        if let Some(Page { twin, cut_by, .. }) = pages.peek_mut(&(ino, sent.size / PAGE)) {
+        if let Some(Page { twin, truncated_by, .. }) = pages.peek_mut(&(ino, sent.size / PAGE)) {
             twin.truncated_at = twin.truncated_at.min((sent.size % PAGE) as usize);
-            *cut_by = self.next_event();
+            *truncated_by = self.next_event();
         }
     }
 
@@ -341,16 +345,16 @@ mod tests {
     fn remote_truncations_cut_the_last_page() {
         const WHOLE: usize = BLOCK_SIZE;
         let twins = Twins::new();
-        let cuts = || twins.of(7, 0, 2 * PAGE).into_iter().flatten().map(|twin| twin.truncated_at).collect::<Vec<_>>();
+        let truncations = || twins.of(7, 0, 2 * PAGE).into_iter().flatten().map(|twin| twin.truncated_at).collect::<Vec<_>>();
         let truncated_at = |version, size| {
             twins.truncate(7, Data { version, size });
-            cuts()
+            truncations()
         };
         let read_all = |version| read(&twins, 7, 0, 2 * PAGE, version, &[1; 2 * BLOCK_SIZE]);
         read_all(5);
         assert_eq!(truncated_at(6, PAGE + 9), [WHOLE, WHOLE], "this node truncated the file");
         twins.share(Some(7));
-        assert_eq!(cuts(), [WHOLE, 9]);
+        assert_eq!(truncations(), [WHOLE, 9]);
         assert_eq!(truncated_at(8, 2 * PAGE), [WHOLE, 9], "the file grew, but the page is unchanged");
         assert_eq!(truncated_at(7, 3), [WHOLE, 9], "the kernel ignores an older size");
         // The write-back races with the new size, so the kernel may still zero the rest afterwards.
@@ -358,9 +362,9 @@ mod tests {
         assert_eq!(truncated_at(9, 5), [5, 9]);
         twins.share(None);
         twins.written(began, 7, 0, PAGE, &Payload::new(0, &page(1)));
-        assert_eq!(cuts(), [5, 9]);
+        assert_eq!(truncations(), [5, 9]);
         read_all(10);
         twins.share(Some(7));
-        assert_eq!(cuts(), [WHOLE, WHOLE], "the read followed the kernel's truncation");
+        assert_eq!(truncations(), [WHOLE, WHOLE], "the read followed the kernel's truncation");
     }
 }

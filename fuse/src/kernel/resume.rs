@@ -16,10 +16,10 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::time::Duration;
 
 const FUSE_INIT: u32 = 26;
-/// The socket has room for this many requests, so no write to it waits.
+/// The socket has space for this many requests, so no write to it waits.
 const BATCH: usize = 16;
 const POLL: Duration = Duration::from_micros(200);
-/// The room for a reply to `INIT`, or to an unanswered request.
+/// The space for a reply to `INIT`, or to an unanswered request.
 const REPLY_BYTES: usize = 1024;
 
 /// The version and the features from the kernel's `INIT`.

@@ -4,7 +4,7 @@
 //!
 //! Invariant: a second execution of such a request has the effect of one.
 //!
-//! Excludes: which requests are left (`door`), and how the successor reads them (`resume`).
+//! Excludes: which requests are left (`quiescer`), and how the successor reads them (`resume`).
 
 use fuser::{FileHandle, INodeNo, LockOwner, Request, RequestId};
 use serde::{Deserialize, Serialize};
@@ -17,7 +17,7 @@ const FUSE_BATCH_FORGET: u32 = 42;
 const FUSE_STATX: u32 = 52;
 const FUSE_INVALID_UIDGID: u32 = u32::MAX;
 
-/// A `fuse_in_header`, and room for the longest arguments.
+/// A `fuse_in_header`, and space for the longest arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unanswered([u64; 5], [u64; 6]);
 

@@ -1,21 +1,21 @@
 //! Passes a mount to another process, with its open files. Programs notice only a pause.
 //!
-//! 1. The old process stops its `readers` if it can, and shuts the mount's `door`. It invalidates cached attributes, makes all writes
-//!    durable, and adds a [`Farewell`] to the ledger.
-//! 2. The new process inherits the ledger, the descriptor of /dev/fuse, and the requests that the old one has left [`Unanswered`].
-//!    If the old process could not list those, the new one calls [`requeue`], which needs Linux 6.9.
-//! 3. It reads the mount's `remains` as after a crash, and serves the requests that have waited.
+//! 1. The old process stops its `readers` if it can, and shuts the mount's `quiescer`. It invalidates cached attributes, makes
+//!    all writes durable, and adds a [`SavedMount`] to the mount state.
+//! 2. The new process inherits the mount state, the descriptor of /dev/fuse, and the requests that the old one has left
+//!    [`Unanswered`]. If the old process could not list those, the new one calls [`requeue`], which needs Linux 6.9.
+//! 3. It reads the mount's `inherited` as after a crash, and serves the requests that have waited.
 //!
 //! Excludes: how descriptors and the farewell travel (the daemon), and the locks themselves (`sld::SavedLocks`).
 
-use super::ledger::Ledger;
+use super::mount_state::MountState;
 use crate::kernel::cached::saved::Removed;
 use crate::kernel::invalidate::Device;
 use crate::kernel::resume::Greeting;
 use crate::kernel::unanswered::Unanswered;
 use crate::requests::context::Context;
-use crate::requests::door::Door;
 use crate::requests::peer::Peer;
+use crate::requests::quiescer::Quiescer;
 use fs::ops::data::Twin;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -27,15 +27,15 @@ use std::sync::atomic::Ordering::SeqCst;
 /// After this many attempts to stop the readers, a restart relies on the kernel to send requests again, if it can.
 const ATTEMPTS: usize = 5;
 
-/// The facts that would cost too much in the ledger, and that only a planned restart saves. If their encoding or the features of
-/// the session change, the daemon's hand-over needs a new version.
+/// The facts that would cost too much in the mount state, and that only a planned restart saves. If their encoding or the
+/// features of the session change, the daemon's hand-over needs a new version.
 #[derive(Serialize, Deserialize)]
-pub struct Farewell {
+pub struct SavedMount {
     /// The number of the last handle.
     pub(super) opened: u64,
     pub(super) removed: Removed,
     pub(super) twins: Vec<((u64, u64), Twin)>,
-    /// The locked files, if the ledger lacks their locks.
+    /// The locked files, if the mount state lacks their locks.
     #[serde(skip)]
     pub(super) locked: Vec<u64>,
 }
@@ -44,17 +44,17 @@ pub struct Farewell {
 pub struct Passed {
     /// The descriptor of /dev/fuse.
     pub fuse: OwnedFd,
-    /// The descriptor of the ledger.
-    pub ledger: OwnedFd,
-    /// The facts that the ledger lacks.
-    pub farewell: Farewell,
+    /// The descriptor of the mount state.
+    pub mount_state: OwnedFd,
+    /// The facts that the mount state lacks.
+    pub saved_mount: SavedMount,
     /// `None` if the next daemon must call [`requeue`].
     pub unanswered: Option<Vec<Unanswered>>,
 }
 
 /// A mount, whatever its type of disk.
 pub(crate) trait Pausable: Peer {
-    fn door(&self) -> &Door;
+    fn quiescer(&self) -> &Quiescer;
     fn greeting(&self) -> Option<Greeting>;
     /// A descriptor of /dev/fuse and the mount's device, if the mount is visible from here.
     fn device(&self) -> Option<(OwnedFd, linux::Device)>;
@@ -62,8 +62,8 @@ pub(crate) trait Pausable: Peer {
 }
 
 impl Pausable for Context {
-    fn door(&self) -> &Door {
-        &self.door
+    fn quiescer(&self) -> &Quiescer {
+        &self.quiescer
     }
 
     fn greeting(&self) -> Option<Greeting> {
@@ -77,7 +77,7 @@ impl Pausable for Context {
     fn save(&self, can_replay: bool) -> io::Result<Passed> {
         let with_signal =
             |request: Unanswered| [Some(request), self.waits.is_interrupted(request.id()).then(|| request.interrupt())];
-        let unanswered = self.door.unanswered().filter(|_| can_replay);
+        let unanswered = self.quiescer.unanswered().filter(|_| can_replay);
         let unanswered = unanswered.map(|all| all.into_iter().flat_map(with_signal).flatten().collect());
         if unanswered.is_none() && !self.greeting().is_some_and(Greeting::can_resend) {
             let why = if can_replay {
@@ -88,12 +88,12 @@ impl Pausable for Context {
             return Err(io::Error::other(why));
         }
         self.settle_losses();
-        let ledger = self.ledger.descriptor().ok_or_else(|| io::Error::other("the mount has no ledger"))?;
-        // The next daemon could not refuse an incomplete ledger without losing the mount.
-        Ledger::open(ledger.as_fd())?;
+        let mount_state = self.mount_state.descriptor().ok_or_else(|| io::Error::other("the mount has no ledger"))?;
+        // The next daemon could not refuse an incomplete mount state without losing the mount.
+        MountState::open(mount_state.as_fd())?;
         let (opened, removed, twins) = (self.handles.last_opened(), self.cache.all_removed(), self.twins.save());
-        let farewell = Farewell { opened, removed, twins, locked: Vec::new() };
-        Ok(Passed { fuse: self.invalidator.device().duplicate()?, ledger, farewell, unanswered })
+        let saved_mount = SavedMount { opened, removed, twins, locked: Vec::new() };
+        Ok(Passed { fuse: self.invalidator.device().duplicate()?, mount_state, saved_mount, unanswered })
     }
 }
 
@@ -103,16 +103,16 @@ pub struct Paused(Arc<dyn Pausable>);
 impl Paused {
     pub(crate) async fn new(mount: Arc<dyn Pausable>, directory: Option<&Path>) -> io::Result<Paused> {
         let (can_resend, paused) = (mount.greeting().is_some_and(Greeting::can_resend), Paused(mount));
-        let door = paused.0.door();
-        door.is_wanted_shut.store(true, SeqCst);
+        let quiescer = paused.0.quiescer();
+        quiescer.is_wanted_shut.store(true, SeqCst);
         let attempts = if can_resend { ATTEMPTS } else { usize::MAX };
         if let Some(((fuse, device), directory)) = paused.0.device().zip(directory)
-            && door.shut_unread(attempts, || door.readers.wake(fuse.as_raw_fd(), device, directory.to_owned())).await
+            && quiescer.shut_unread(attempts, || quiescer.readers.wake(fuse.as_raw_fd(), device, directory.to_owned())).await
         {
             tracing::info!("new requests to {} stay in the kernel's queue", directory.display());
         } else if can_resend {
             tracing::info!("the kernel will send the waiting requests of a mount again");
-            door.shut().await;
+            quiescer.shut().await;
         } else {
             return Err(io::Error::other(
                 "before Linux 6.9 this needs a path to the mount; unmount what covers it, or end its users",
@@ -127,7 +127,7 @@ impl Paused {
     /// unanswered requests.
     ///
     /// # Errors
-    /// If no descriptor is left, the ledger has overflowed, or a request would stay without a reply.
+    /// If no descriptor is left, the mount state has overflowed, or a request would stay without a reply.
     pub fn save(&self, can_replay: bool) -> io::Result<Passed> {
         self.0.save(can_replay)
     }
@@ -135,8 +135,8 @@ impl Paused {
 
 impl Drop for Paused {
     fn drop(&mut self) {
-        self.0.door().is_wanted_shut.store(false, SeqCst);
-        self.0.door().open();
+        self.0.quiescer().is_wanted_shut.store(false, SeqCst);
+        self.0.quiescer().open();
     }
 }
 

@@ -1,7 +1,7 @@
-//! Reads the tables that daemons up to version 0.2.0 hand over instead of their ledger.
+//! Reads the tables that daemons up to version 0.2.0 hand over instead of their mount state.
 
-use super::handover::Farewell;
-use super::ledger::{Fact, Known, Ledger};
+use super::handover::SavedMount;
+use super::mount_state::{Fact, Known, MountState};
 use crate::kernel::resume::Greeting;
 use fs::Attributes;
 use fs::ops::data::Twin;
@@ -31,13 +31,13 @@ struct OldInode {
     lookups: u32,
     is_file: bool,
     has_pages: bool,
-    remains: Option<Attributes>,
+    last_attributes: Option<Attributes>,
 }
 
 impl OldTables {
-    /// Writes the tables into a new ledger. `appendix` has the facts that version 2 adds.
-    pub fn convert(self, appendix: Vec<[u64; 5]>) -> io::Result<(Ledger, Farewell)> {
-        let ledger = Ledger::create()?;
+    /// Writes the tables into a new mount state. `appendix` has the facts that version 2 adds.
+    pub fn convert(self, appendix: Vec<[u64; 5]>) -> io::Result<(MountState, SavedMount)> {
+        let mount_state = MountState::create()?;
         let owners = self.owners.iter().flat_map(|(handle, all)| all.iter().map(|&owner| Fact::Owner { handle: *handle, owner }));
         owners
             .chain([Fact::Greeted(self.greeting)])
@@ -46,12 +46,12 @@ impl OldTables {
             .chain(self.owed.into_iter().map(|handle| Fact::Owes { handle }))
             .chain(self.failed.into_iter().map(|handle| Fact::Failed { handle }))
             .chain(appendix.into_iter().filter_map(Fact::decode))
-            .for_each(|fact| ledger.note(fact));
-        let mut farewell = Farewell { opened: self.opened, removed: [].into(), twins: self.twins, locked: self.locked };
-        for OldInode { node, generation, lookups, is_file, has_pages, remains } in self.inodes {
-            ledger.know(&mut None, Known { node, generation, lookups, is_file, has_pages });
-            farewell.removed.extend(remains.map(|last| (node, last)));
+            .for_each(|fact| mount_state.note(fact));
+        let mut saved_mount = SavedMount { opened: self.opened, removed: [].into(), twins: self.twins, locked: self.locked };
+        for OldInode { node, generation, lookups, is_file, has_pages, last_attributes } in self.inodes {
+            mount_state.know(&mut None, Known { node, generation, lookups, is_file, has_pages });
+            saved_mount.removed.extend(last_attributes.map(|last| (node, last)));
         }
-        Ok((ledger, farewell))
+        Ok((mount_state, saved_mount))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a slot's first word says whether it is in use. A writer stores that word last, so a crash leaves no half-made slot.
 //!
-//! Excludes: what the words mean, and which slots are free (`ledger`).
+//! Excludes: what the words mean, and which slots are free (`mount_state`).
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::mman::{MapFlags, MmapAdvise, ProtFlags, madvise, mmap, munmap};

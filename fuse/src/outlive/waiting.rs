@@ -1,6 +1,6 @@
 //! Keeps the requests of a mount waiting while it has no daemon.
 //!
-//! The room answers only the requests that must not wait:
+//! The space answers only the requests that must not wait:
 //!
 //! | request | reason |
 //! |---|---|
@@ -10,9 +10,9 @@
 //! | FLUSH | Each `exec` and `exit` closes descriptors, also in the shell that starts the next daemon. |
 //! | a request of `umount` | Users must be able to remove the mount. |
 //!
-//! All others return to the kernel's queue for the next daemon. The room drops FORGET, which costs that daemon one idle record.
+//! All others return to the kernel's queue for the next daemon. The space drops FORGET, which costs that daemon one idle record.
 
-use super::ledger::{Fact, Ledger};
+use super::mount_state::{Fact, MountState};
 use crate::caller::{Fate, Thread};
 use crate::kernel::invalidate::Device;
 use crate::kernel::own_fds::clone_device;
@@ -29,10 +29,10 @@ use std::time::Duration;
 
 /// The kernel sets this bit in the number of a request that it sends again.
 const RESENT: u64 = 1 << 63;
-/// The kernel refuses a buffer that has no room for the largest WRITE with its headers.
+/// The kernel refuses a buffer that has no space for the largest WRITE with its headers.
 const BUFFER_BYTES: usize = TRANSFER_MAX as usize + 8192;
 
-/// The kinds of requests that the room tells apart.
+/// The kinds of requests that the space tells apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     /// A second execution has the effect of one.
@@ -94,30 +94,30 @@ impl Request {
 
 /// The requests of one mount, from a crash until the next daemon takes over.
 #[derive(Debug)]
-pub struct WaitingRoom {
+pub struct HeldRequests {
     device: Device,
-    ledger: Ledger,
-    /// The locks in the ledger, by file and owner.
+    mount_state: MountState,
+    /// The locks in the mount state, by file and owner.
     locks: HashMap<(ObjectId, u64), Vec<Fact>>,
     /// The processes that have mapped each file.
     mappers: HashMap<u64, Vec<Thread>>,
     buffer: Vec<u8>,
-    /// The requests that the room may have to refuse.
+    /// The requests that the space may have to refuse.
     waiting: Vec<Request>,
     /// The requests that were in flight in the crash.
     suspects: BTreeSet<u64>,
 }
 
-impl WaitingRoom {
-    /// Takes over from a daemon that has crashed. `suspects` come from [`WaitingRoom::close`] after the crash before.
+impl HeldRequests {
+    /// Takes over from a daemon that has crashed. `suspects` come from [`HeldRequests::close`] after the crash before.
     ///
     /// # Errors
-    /// If the mount is gone, or no daemon could use its ledger.
-    pub fn open(fuse: &OwnedFd, ledger: &OwnedFd, suspects: &BTreeSet<u64>) -> io::Result<WaitingRoom> {
+    /// If the mount is gone, or no daemon could use its mount state.
+    pub fn open(fuse: &OwnedFd, mount_state: &OwnedFd, suspects: &BTreeSet<u64>) -> io::Result<HeldRequests> {
         let device = Device::new(clone_device(fuse.as_raw_fd(), OFlag::O_NONBLOCK)?);
-        let (ledger, mut locks) = (Ledger::open(ledger.as_fd())?, HashMap::<_, Vec<_>>::new());
+        let (mount_state, mut locks) = (MountState::open(mount_state.as_fd())?, HashMap::<_, Vec<_>>::new());
         let mut mappers = HashMap::<_, Vec<_>>::new();
-        for fact in ledger.facts() {
+        for fact in mount_state.facts() {
             match fact {
                 Fact::Lock(claim) => locks.entry((claim.target.object, claim.owner)).or_default().push(fact),
                 Fact::Mapper { node, process, .. } => mappers.entry(node).or_default().push(Thread(process)),
@@ -125,11 +125,12 @@ impl WaitingRoom {
             }
         }
         let buffer = vec![0; BUFFER_BYTES];
-        let mut room = WaitingRoom { device, ledger, locks, mappers, buffer, waiting: Vec::new(), suspects: BTreeSet::new() };
+        let mut held_requests =
+            HeldRequests { device, mount_state, locks, mappers, buffer, waiting: Vec::new(), suspects: BTreeSet::new() };
         // The daemon never saw the requests in the kernel's queue. It had received all others that the kernel sends again.
-        let unseen: BTreeSet<u64> = room.receive()?.iter().map(Request::identity).collect();
-        room.device.resend()?;
-        for request in room.receive()? {
+        let unseen: BTreeSet<u64> = held_requests.receive()?.iter().map(Request::identity).collect();
+        held_requests.device.resend()?;
+        for request in held_requests.receive()? {
             let was_received = request.number & RESENT != 0 && !unseen.contains(&request.identity());
             let is_risky = match request.kind {
                 Kind::Write { .. } | Kind::Change => true,
@@ -137,13 +138,13 @@ impl WaitingRoom {
                 Kind::Flush { .. } | Kind::Release | Kind::LockWait | Kind::Destroy => false,
             };
             if was_received && is_risky {
-                room.refuse(request, Errno::EIO);
+                held_requests.refuse(request, Errno::EIO);
             } else {
-                room.suspects.extend(was_received.then(|| request.identity()));
-                room.admit(request);
+                held_requests.suspects.extend(was_received.then(|| request.identity()));
+                held_requests.admit(request);
             }
         }
-        Ok(room)
+        Ok(held_requests)
     }
 
     fn receive(&mut self) -> io::Result<Vec<Request>> {
@@ -162,8 +163,9 @@ impl WaitingRoom {
         match request.kind {
             Kind::Flush { handle, owner } => {
                 let locks = self.locks.remove(&(ObjectId::Inode(request.node), owner)).unwrap_or_default();
-                locks.into_iter().chain([Fact::Owner { handle, owner }]).for_each(|fact| self.ledger.erase(fact));
-                let has_lost = self.ledger.has(Fact::Owes { handle }) || self.ledger.has(Fact::Unsaved { ino: request.node });
+                locks.into_iter().chain([Fact::Owner { handle, owner }]).for_each(|fact| self.mount_state.erase(fact));
+                let has_lost =
+                    self.mount_state.has(Fact::Owes { handle }) || self.mount_state.has(Fact::Unsaved { ino: request.node });
                 self.answer(request, (has_lost && handles::is_direct(FileHandle(handle))).then_some(Errno::EIO));
             }
             Kind::Release => {}
@@ -179,9 +181,9 @@ impl WaitingRoom {
 
     fn refuse(&self, request: Request, error: Errno) {
         match request.kind {
-            Kind::Write { handle } => self.ledger.note(Fact::Failed { handle }),
+            Kind::Write { handle } => self.mount_state.note(Fact::Failed { handle }),
             // The next daemon spoils the file's handles, because other programs may share the page.
-            Kind::Page => self.ledger.note(Fact::Unsaved { ino: request.node }),
+            Kind::Page => self.mount_state.note(Fact::Unsaved { ino: request.node }),
             _ => {}
         }
         self.answer(request, Some(error));
@@ -213,7 +215,7 @@ impl WaitingRoom {
         std::mem::take(&mut self.waiting).into_iter().for_each(|request| self.refuse(request, Errno::EIO));
     }
 
-    /// Returns the requests to the kernel's queue, for the next daemon. The result is for the next [`WaitingRoom::open`].
+    /// Returns the requests to the kernel's queue, for the next daemon. The result is for the next [`HeldRequests::open`].
     ///
     /// # Errors
     /// If the mount is gone.

@@ -2,8 +2,8 @@
 
 use super::context::{Context, LOOK};
 use crate::caller::{Rights, permissions};
-use crate::fence::Source;
 use crate::kernel::cached::Reach;
+use crate::loss_guard::Source;
 use fs::ops::data::Terms;
 use fs::{Attributes, FsError, Ino, SetAttributes};
 use fuser::{FileHandle, INodeNo};
@@ -76,7 +76,7 @@ impl Context {
             self.write_back(ino, thread.0).await;
         }
         let changing = change.size.and_then(|_| self.change(ino.0, thread.0, None));
-        let allowed = || !handle.is_some_and(|handle| self.fence.is_spoiled(ino.0, handle));
+        let allowed = || !handle.is_some_and(|handle| self.loss_guard.is_spoiled(ino.0, handle));
         let (is_privileged, is_in_group) = (|| permissions::keeps_set_ids(caller), |gid| permissions::acts_as_group(caller, gid));
         let terms =
             Terms { kill: change.size.is_some(), is_privileged: &is_privileged, is_in_group: &is_in_group, allowed: &allowed };
@@ -102,7 +102,7 @@ impl Context {
             changing.reach(Reach::default());
         }
         if change.size == Some(0) && result.is_ok() {
-            self.fence.losses().emptied(node);
+            self.loss_guard.losses().emptied(node);
         }
         if matters.into_inner() && result.is_ok() {
             self.announce(ino).await;
@@ -110,19 +110,19 @@ impl Context {
         Some(result)
     }
 
-    /// Gives the fence the time of a file's last change, if programs have mapped the file.
+    /// Gives the loss guard the time of a file's last change, if programs have mapped the file.
     pub(crate) async fn stamp(&self, node: INodeNo) {
-        if self.fence.has_mappers(Ino(node.0))
+        if self.loss_guard.has_mappers(Ino(node.0))
             && let Ok(found) = self.fs.attributes(self.ino(node)).await
         {
-            self.fence.stamp(found.ino, found.ctime);
+            self.loss_guard.stamp(found.ino, found.ctime);
         }
     }
 
     /// Changes a file's data for a program. `body` makes the change on the terms that it gets, and returns what the change did.
     ///
     /// - The change fails with `EIO` if a loss has spoiled one of the handles. That can happen while it waits for a
-    ///   token. The same holds if the fence refuses the change.
+    ///   token. The same holds if the loss guard refuses the change.
     /// - Until the reply, this node does not rely on the attributes that the kernel has cached.
     pub(crate) async fn modify<T>(
         &self,
@@ -131,7 +131,7 @@ impl Context {
     ) -> Result<T, FsError> {
         let Change { caller, target, source, set_ids, append, stored, sync } = change;
         let (ino, handle) = target;
-        let is_spoiled = |(ino, handle): (INodeNo, FileHandle)| self.fence.is_spoiled(ino.0, handle);
+        let is_spoiled = |(ino, handle): (INodeNo, FileHandle)| self.loss_guard.is_spoiled(ino.0, handle);
         let allowed = || !is_spoiled(target) && !source.is_some_and(is_spoiled);
         let is_in_group = |gid| permissions::acts_as_group(caller, gid);
         let is_privileged = || set_ids == SetIds::Depend && permissions::keeps_set_ids(caller);
@@ -160,7 +160,7 @@ impl Context {
         let is_given_up = async {
             caller.thread.killed().await;
             self.is_stuck().await;
-            while self.fence.has_living_mapper(self.ino(ino)) {
+            while self.loss_guard.has_living_mapper(self.ino(ino)) {
                 tokio::time::sleep(LOOK).await;
             }
         };

@@ -2,12 +2,12 @@
 //!
 //! Excludes: the requests (`fuse`), replies with inodes (`publish`), what the kernel has cached (`cached`), notifications (`invalidate`).
 
-use super::door::Door;
 use super::handles::{self, Handles};
 use super::linger::Linger;
 use super::lock_limit::LockLimit;
 use super::past::Ahead;
 use super::peer::{Peer, SiblingMounts};
+use super::quiescer::Quiescer;
 use super::rename_race::Renames;
 use super::translate::Identity;
 use super::vanished::Vanished;
@@ -15,7 +15,6 @@ use super::waits::Waits;
 use super::{publish, translate};
 use crate::caller::Actor;
 use crate::caller::loss_reports::Reports;
-use crate::fence::{Fence, Source};
 use crate::kernel::Lifetime;
 use crate::kernel::background::Background;
 use crate::kernel::cached::{Changing, Data, KernelCache};
@@ -24,7 +23,8 @@ use crate::kernel::missing_names::Trials;
 use crate::kernel::notifier::Notifier;
 use crate::kernel::page_twins::Twins;
 use crate::kernel::resume::{Abilities, Greeting};
-use crate::outlive::Ledger;
+use crate::loss_guard::{LossGuard, Source};
+use crate::outlive::MountState;
 use crate::serve::{EnableFlags, OnLoss};
 use cluster::config::SnapshotPoint;
 use fs::ops::Detail;
@@ -68,8 +68,8 @@ pub(crate) struct Mount {
     pub(crate) trials: Trials,
     pub(crate) linger: Linger,
     pub(crate) waits: Arc<Waits>,
-    pub(crate) door: Arc<Door>,
-    pub(crate) ledger: Arc<Ledger>,
+    pub(crate) quiescer: Arc<Quiescer>,
+    pub(crate) mount_state: Arc<MountState>,
     pub(crate) greeting: OnceLock<Greeting>,
     pub(crate) abilities: OnceLock<Abilities>,
     pub(crate) lifetime: Lifetime,
@@ -94,7 +94,7 @@ pub(crate) struct Mount {
     pub(crate) handles: Handles,
     /// Whether the mount refuses the mapped pages that would have to wait, because the daemon stops.
     pub(crate) refuses_stores: watch::Sender<bool>,
-    pub(crate) fence: Arc<Fence>,
+    pub(crate) loss_guard: Arc<LossGuard>,
     pub(crate) twins: Twins,
     /// The kernel allows shared mappings of files that bypass its page cache (`FUSE_DIRECT_IO_ALLOW_MMAP`).
     pub(crate) maps_direct: AtomicBool,
@@ -123,7 +123,7 @@ impl Context {
         Ino(node.0)
     }
 
-    /// Lets the request change a file, or the names in a directory. The fence checks each of its commits again.
+    /// Lets the request change a file, or the names in a directory. The loss guard checks each of its commits again.
     ///
     /// # Errors
     /// `Refused` if the source may change nothing, and `ReadOnly` in a replica or a read-only mount.
@@ -136,8 +136,8 @@ impl Context {
         if self.is_read_only {
             return Err(FsError::ReadOnly);
         }
-        self.fence.make_space(self.fs.disk()).await;
-        let author = self.fence.admit(source, ino, contents.then(|| self.cache.generation(ino.0).unwrap_or(0))).await?;
+        self.loss_guard.make_space(self.fs.disk()).await;
+        let author = self.loss_guard.admit(source, ino, contents.then(|| self.cache.generation(ino.0).unwrap_or(0))).await?;
         let process = author.process();
         self.fs.act_for(author, process)
     }
@@ -160,7 +160,7 @@ impl Context {
             }
         };
         let flushed = tokio::join!(self.fs.sync(), others).0;
-        self.fence.confirm(self.fs.disk());
+        self.loss_guard.confirm(self.fs.disk());
         flushed
     }
 
@@ -219,7 +219,7 @@ impl Context {
     /// The inode behind an open file. Checks the handle last, because a reuse of the number retires the handle first.
     pub(crate) fn file(&self, node: INodeNo, handle: FileHandle) -> Result<Ino, Errno> {
         let ino = self.ino(node);
-        if self.fence.is_spoiled(node.0, handle) { Err(Errno::EIO) } else { Ok(ino) }
+        if self.loss_guard.is_spoiled(node.0, handle) { Err(Errno::EIO) } else { Ok(ino) }
     }
 
     /// Lists a directory. If `unnoticed` is set, leaves the access time unchanged.
@@ -340,12 +340,12 @@ impl Context {
     ) -> (FileHandle, FopenFlags) {
         let (node, writes) = (self.identity.node(attributes.ino), flags.acc_mode() != OpenAccMode::O_RDONLY);
         let handle = self.handles.open(node, writes, flags.0);
-        self.fence.opened(attributes.ino, handle, actor);
+        self.loss_guard.opened(attributes.ino, handle, actor);
         if handles::reads_and_writes(handle) && publish::looks_empty(attributes) {
             self.changed(attributes.ino.0);
         }
         // A mapping through a spoiled handle would show the pages that this one reads in.
-        let avoids_pages = || self.fence.has_spoiled(node) && self.maps_direct.load(Ordering::Relaxed);
+        let avoids_pages = || self.loss_guard.has_spoiled(node) && self.maps_direct.load(Ordering::Relaxed);
         let direct = if writes { !self.writes_pages(flags) } else { avoids_pages() };
         let mut flags = FopenFlags::empty();
         if self.cache.keeps_pages(node, thread, attributes.data_version) {

@@ -72,7 +72,7 @@ impl Fuse {
             // Dropping the request has already sent EIO.
             Err(_) => tracing::error!("a file operation failed with an internal error; its caller got EIO"),
         }
-        self.0.door.readers.rest_if_asked();
+        self.0.quiescer.readers.rest_if_asked();
         if is_answered {
             let device = self.0.invalidator.device();
             self.0.linger.until(|| device.has_requests_within(Duration::ZERO));
@@ -85,7 +85,7 @@ macro_rules! operation {
     ($self:ident, $request:ident, $meter:ident, |$cx:ident, $start:ident, $thread:ident| $body:block) => {
         operation!($self, $request, $meter, OnKill::Stop, |$cx, $start, $thread| $body)
     };
-    // A change passes the fence first. `$ino` is the file, or the directory that gets or loses the name.
+    // A change passes the loss guard first. `$ino` is the file, or the directory that gets or loses the name.
     ($self:ident, $request:ident, $meter:ident, changes($ino:ident, $reply:ident), |$cx:ident, $start:ident, $thread:ident| $body:block) => {
         operation!($self, $request, $meter, |$cx, $start, $thread| {
             if let Err(error) = $cx.admit(Source::Thread(Thread($thread)), $cx.ino($ino)).await {
@@ -105,7 +105,7 @@ macro_rules! operation {
         let running = meters::$meter.begin();
         let operation = async move {
             let _running = running;
-            let _pass = $cx.door.enter($copy, || $cx.invalidator.recognise($thread)).await;
+            let _pass = $cx.quiescer.enter($copy, || $cx.invalidator.recognise($thread)).await;
             let _ = &$start;
             $body
         };

@@ -15,19 +15,19 @@ use super::drive::{OnKill, operation};
 use super::entry_reply::EntryReply;
 use super::ioctl::Command;
 use super::locks::{self, LockCall};
-use super::past::SHELF;
+use super::past::SNAPSHOT_DIR;
 use super::peer::Peer;
 use super::publish::Occasion;
 use super::translate::errno;
 use super::{handles, translate};
 use crate::caller::{Rights, Thread, permissions};
-use crate::fence::Source;
 use crate::kernel::background::BACKGROUND_MAX;
 use crate::kernel::cached::{Reach, ReplyKind};
 use crate::kernel::resume::Greeting;
 use crate::kernel::unanswered::Unanswered;
+use crate::loss_guard::Source;
 use crate::mount::TRANSFER_MAX;
-use crate::outlive::ledger::Fact;
+use crate::outlive::mount_state::Fact;
 use fs::ops::data::{Allocate, At, Payload};
 use fs::ops::xattr::SetMode;
 use fs::ops::{Detail, Flags};
@@ -54,7 +54,7 @@ const COPY_MAX: u64 = 16 * 1024 * 1024;
 const ASIDE: FileHandle = FileHandle(1);
 /// The bit in the handles of directories whose reads do not count as accesses (O_NOATIME).
 const UNNOTICED: u64 = 2;
-/// The higher bits count the mount's crashes. The ledger omits directories, so a crash closes them for the file system.
+/// The higher bits count the mount's crashes. The mount state omits directories, so a crash closes them for the file system.
 const CRASHES: u32 = 2;
 
 /// A mount, with the greeting of a session that another daemon has begun.
@@ -111,7 +111,7 @@ impl Fuse {
 impl fuser::Filesystem for Fuse {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
         let greeting = *self.0.greeting.get_or_init(|| self.1.unwrap_or_else(|| Greeting::of(config)));
-        self.0.ledger.note(Fact::Greeted(greeting));
+        self.0.mount_state.note(Fact::Greeted(greeting));
         // Not `FUSE_ATOMIC_O_TRUNC`: some time after the reply the kernel would set the size to 0 once more.
         let required = InitFlags::FUSE_AUTO_INVAL_DATA
             | InitFlags::FUSE_MAX_PAGES
@@ -184,7 +184,9 @@ impl fuser::Filesystem for Fuse {
                     cx.make_way(&found, parent, &name).await;
                     cx.entry(Occasion { place: Some((parent, &name)), ..nameless }, Ok(found), reply).await;
                 }
-                Err(FsError::NotFound) if cx.is_place_of_shelf(parent, &name) => Box::pin(cx.find_shelf(start, reply)).await,
+                Err(FsError::NotFound) if cx.is_place_of_snapshot_dir(parent, &name) => {
+                    Box::pin(cx.find_snapshot_dir(start, reply)).await
+                }
                 Err(FsError::NotFound) => cx.missing(start, parent, &name, reply),
                 // A damaged inode can be removed or replaced only if the look-up succeeds. The kernel caches nothing of this
                 // reply, so that reading attributes and opening fail.
@@ -338,7 +340,7 @@ impl fuser::Filesystem for Fuse {
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
         operation!(self, request, RMDIR, changes(parent, reply), |cx, start, thread| {
-            if let Err(error) = cx.spare_shelf(parent, &name).await {
+            if let Err(error) = cx.spare_snapshot_dir(parent, &name).await {
                 return reply.error(errno(&error));
             }
             let _changing = cx.change_name(parent, &name);
@@ -390,7 +392,7 @@ impl fuser::Filesystem for Fuse {
             if let Err(error) = cx.refuse_mappable(&caller, cx.ino(ino), flags).await {
                 return reply.error(errno(&error));
             }
-            let actor = cx.fence.actor(Thread(thread)).await;
+            let actor = cx.loss_guard.actor(Thread(thread)).await;
             let result = cx.open_found(thread, &actor, cx.ino(ino), translate::open_flags(flags)).await;
             match result.map(|attributes| cx.opened(thread, &actor, &attributes, flags)) {
                 Ok((handle, flags)) => reply.opened(handle, flags),
@@ -414,7 +416,7 @@ impl fuser::Filesystem for Fuse {
         let (name, flags, caller) = (name.as_bytes().to_vec(), OpenFlags(flags), self.rights(request));
         operation!(self, request, CREATE, changes(parent, reply), |cx, start, thread| {
             let _changing = cx.change_name(parent, &name);
-            let actor = cx.fence.actor(Thread(thread)).await;
+            let actor = cx.loss_guard.actor(Thread(thread)).await;
             let result = async {
                 let (made, how) = cx.make_file(&maker(owner, thread, umask), cx.ino(parent), &name, mode & 0o7777, flags).await?;
                 // Another node may have made the file.
@@ -443,7 +445,7 @@ impl fuser::Filesystem for Fuse {
         reply: ReplyCreate,
     ) {
         operation!(self, request, TMPFILE, changes(parent, reply), |cx, start, thread| {
-            let (actor, flags) = (cx.fence.actor(Thread(thread)).await, OpenFlags(flags));
+            let (actor, flags) = (cx.loss_guard.actor(Thread(thread)).await, OpenFlags(flags));
             let made = cx.fs.make_nameless(&maker(owner, thread, umask), cx.ino(parent), mode & 0o7777).await;
             match cx.introduce(thread, made).await {
                 Ok(made) => cx.created(Occasion::entry(start, thread, ReplyKind::Forced, None), &actor, &made, flags, reply),
@@ -468,7 +470,7 @@ impl fuser::Filesystem for Fuse {
         let fills_pages = owner.is_none();
         operation!(self, request, READ, OnKill::StopUnasked, |cx, start, thread| {
             let (node, size, began) = (cx.ino(ino), size.min(TRANSFER_MAX), cx.twins.begin());
-            if fills_pages && handles::reads_and_writes(handle) && cx.fence.mapped(ino.0, handle.0, Thread(thread)) {
+            if fills_pages && handles::reads_and_writes(handle) && cx.loss_guard.mapped(ino.0, handle.0, Thread(thread)) {
                 cx.stamp(ino).await;
             }
             let read = match handles::is_unnoticed(handle) {
@@ -476,7 +478,7 @@ impl fuser::Filesystem for Fuse {
                 false => cx.fs.read(node, offset, size),
             };
             match cx.background.read(if fills_pages { size } else { 0 }, read).await {
-                Ok(_) if cx.fence.is_spoiled(ino.0, handle) => reply.error(Errno::EIO),
+                Ok(_) if cx.loss_guard.is_spoiled(ino.0, handle) => reply.error(Errno::EIO),
                 Ok(data) => {
                     if fills_pages {
                         cx.cache.record_pages(ino.0, thread, data.version());
@@ -592,7 +594,7 @@ impl fuser::Filesystem for Fuse {
         reply: ReplyEmpty,
     ) {
         operation!(self, request, RELEASE, OnKill::Continue, |cx, start, thread| {
-            cx.fence.released(ino.0, handle);
+            cx.loss_guard.released(ino.0, handle);
             let closing = cx.clone();
             let closed = cx.close_with(async move {
                 if let Some(unlocking) = closing.close_locks(ino, closing.handles.released(ino.0, handle).chain(owner)) {
@@ -609,7 +611,7 @@ impl fuser::Filesystem for Fuse {
         operation!(self, request, FSYNC, |cx, start, thread| {
             // The error of a spoiled handle is a report too. Otherwise the next program's first `fsync` would fail.
             let synced = cx.sync(cx.ino(ino), Some(handle), data_only).await;
-            empty(if cx.fence.is_spoiled(ino.0, handle) { Err(FsError::Refused) } else { synced }, reply);
+            empty(if cx.loss_guard.is_spoiled(ino.0, handle) { Err(FsError::Refused) } else { synced }, reply);
         });
     }
 
@@ -625,7 +627,7 @@ impl fuser::Filesystem for Fuse {
         _pid: u32,
         reply: ReplyLock,
     ) {
-        if self.0.fence.is_spoiled(ino.0, handle) {
+        if self.0.loss_guard.is_spoiled(ino.0, handle) {
             return reply.error(Errno::EIO);
         }
         let (first, last) = (start, end);
@@ -677,7 +679,7 @@ impl fuser::Filesystem for Fuse {
                     reply.opened(FileHandle(cx.handles.crashes() << CRASHES | unnoticed), FopenFlags::empty());
                 }
                 // A working directory that was removed can be opened, but the kernel lets no program list it.
-                Err(FsError::Stale) if cx.cache.remains(ino.0).is_some() => reply.opened(ASIDE, FopenFlags::empty()),
+                Err(FsError::Stale) if cx.cache.last_attributes(ino.0).is_some() => reply.opened(ASIDE, FopenFlags::empty()),
                 Err(error) => reply.error(errno(&cx.vanished.note(thread, error))),
             }
         });
@@ -777,7 +779,7 @@ impl fuser::Filesystem for Fuse {
     }
 
     fn getxattr(&self, request: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        if ino == SHELF {
+        if ino == SNAPSHOT_DIR {
             return reply.error(errno(&FsError::NoData));
         }
         let (name, is_live) = (name.as_bytes().to_vec(), !self.0.is_past(ino));
@@ -797,7 +799,7 @@ impl fuser::Filesystem for Fuse {
     }
 
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        if ino == SHELF {
+        if ino == SNAPSHOT_DIR {
             return sized(Ok(Vec::new()), size, reply);
         }
         let caller = self.rights(request);
@@ -836,13 +838,13 @@ impl fuser::Filesystem for Fuse {
         _size: u32,
         reply: ReplyIoctl,
     ) {
-        if self.0.fence.is_spoiled(ino.0, handle) {
+        if self.0.loss_guard.is_spoiled(ino.0, handle) {
             return reply.error(Errno::EIO);
         }
         match Command::parse(command, data) {
             Ok(Command::Generation) if self.0.is_past(ino) => reply.ioctl(0, &(handle.0 as u32).to_ne_bytes()),
             Ok(Command::Set(_)) if self.0.is_past(ino) => reply.error(Errno::EROFS),
-            Ok(Command::Get(form)) if ino == SHELF => reply.ioctl(0, &form.encode(Flags::default())),
+            Ok(Command::Get(form)) if ino == SNAPSHOT_DIR => reply.ioctl(0, &form.encode(Flags::default())),
             Ok(command) => self.control(request, (ino, handle), command, reply),
             Err(error) => reply.error(error),
         }
@@ -858,7 +860,7 @@ impl fuser::Filesystem for Fuse {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        if self.0.fence.is_spoiled(ino.0, handle) {
+        if self.0.loss_guard.is_spoiled(ino.0, handle) {
             return reply.error(Errno::EIO);
         }
         let caller = self.rights(request);
@@ -880,7 +882,7 @@ impl fuser::Filesystem for Fuse {
 
     fn lseek(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
         operation!(self, request, LSEEK, |cx, start, thread| {
-            if cx.fence.is_spoiled(ino.0, handle) {
+            if cx.loss_guard.is_spoiled(ino.0, handle) {
                 return reply.error(Errno::EIO);
             }
             let found = cx.reading(ino, Some(handle), async |fs, node| {
@@ -911,7 +913,7 @@ impl fuser::Filesystem for Fuse {
         _flags: fuser::CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        if self.0.fence.is_spoiled(from.0, from_handle) || self.0.fence.is_spoiled(to.0, to_handle) {
+        if self.0.loss_guard.is_spoiled(from.0, from_handle) || self.0.loss_guard.is_spoiled(to.0, to_handle) {
             return reply.error(Errno::EIO);
         }
         let caller = self.rights(request);

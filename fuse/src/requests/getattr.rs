@@ -50,16 +50,16 @@ impl Context {
         let mut attributes = match found {
             Ok(attributes) => attributes,
             Err(error) => {
-                let remains = self.cache.remains(ino.0).filter(|_| error == FsError::Stale);
-                let remains = remains.ok_or_else(|| errno(&self.vanished.note(thread, error)))?;
+                let last_attributes = self.cache.last_attributes(ino.0).filter(|_| error == FsError::Stale);
+                let last_attributes = last_attributes.ok_or_else(|| errno(&self.vanished.note(thread, error)))?;
                 // If another mount has removed a directory, this kernel still has the names in it.
                 if !self.invalidator.recognise(thread) {
-                    Box::pin(self.pass_gate(thread, ino)).await;
+                    Box::pin(self.pass_name_barrier(thread, ino)).await;
                 }
-                return Ok((Duration::ZERO, self.identity.attributes(&remains)));
+                return Ok((Duration::ZERO, self.identity.attributes(&last_attributes)));
             }
         };
-        if handle.is_some_and(|handle| self.fence.is_spoiled(ino.0, handle)) {
+        if handle.is_some_and(|handle| self.loss_guard.is_spoiled(ino.0, handle)) {
             return Err(Errno::EIO);
         }
         let is_ours = self.invalidator.recognise(thread);
@@ -82,13 +82,13 @@ impl Context {
                     occasion.may_cache = false;
                 }
             }
-            // Our own threads use no name, and a thread at the gate may wait for them.
+            // Our own threads use no name, and a thread at the name barrier may wait for them.
             None if attributes.kind == FileKind::Directory && !is_ours => {
                 self.renames.walked(thread);
                 if self.cache.names().is_shut(ino.0) {
                     tokio::select! {
                         biased;
-                        () = Box::pin(self.pass_gate(thread, ino)) => {}
+                        () = Box::pin(self.pass_name_barrier(thread, ino)) => {}
                         () = does_without(thread, self.identity.is_root(ino)) => return Err(Errno::EAGAIN),
                     }
                 }

@@ -10,11 +10,11 @@
 //!
 //! Invariants:
 //! - No two open files of a mount have the same handle.
-//! - The ledger mirrors these tables.
+//! - The mount state mirrors these tables.
 //!
-//! Excludes: the locks themselves (`sld::Locks`), and the handles that a loss has spoiled (`fence`).
+//! Excludes: the locks themselves (`sld::Locks`), and the handles that a loss has spoiled (`loss_guard`).
 
-use crate::outlive::ledger::{Fact, Ledger};
+use crate::outlive::mount_state::{Fact, MountState};
 use foldhash::{HashMap, HashSet};
 use fuser::{FileHandle, LockOwner};
 use parking_lot::Mutex;
@@ -77,9 +77,9 @@ pub(crate) struct Handles {
     owners: Mutex<HashMap<u64, BTreeSet<u64>>>,
     /// Handles through which a write has failed.
     failed: Mutex<BTreeSet<u64>>,
-    /// By the kernel's inode number and the owner: the locks that the ledger has.
+    /// By the kernel's inode number and the owner: the locks that the mount state has.
     noted_locks: Mutex<HashMap<(u64, u64), HashSet<Claim>>>,
-    ledger: Arc<Ledger>,
+    mount_state: Arc<MountState>,
 }
 
 /// A write through a handle. It counts as failed unless `done` is called.
@@ -100,14 +100,14 @@ impl Drop for Writing<'_> {
     fn drop(&mut self) {
         if !self.done {
             self.handles.failed.lock().insert(self.handle.0);
-            self.handles.ledger.note(Fact::Failed { handle: self.handle.0 });
+            self.handles.mount_state.note(Fact::Failed { handle: self.handle.0 });
         }
     }
 }
 
 impl Handles {
-    pub(crate) fn new(ledger: Arc<Ledger>) -> Handles {
-        Handles { ledger, ..Handles::default() }
+    pub(crate) fn new(mount_state: Arc<MountState>) -> Handles {
+        Handles { mount_state, ..Handles::default() }
     }
 
     /// The number of crashes that the mount has survived.
@@ -115,10 +115,10 @@ impl Handles {
         self.opened.load(Ordering::SeqCst) / PER_CRASH
     }
 
-    /// Takes over the tables from the ledger's facts. Only a planned restart knows the number of the last handle.
+    /// Takes over the tables from the mount state's facts. Only a planned restart knows the number of the last handle.
     pub(crate) fn restore(&self, last: Option<u64>, facts: &[Fact]) {
-        self.opened.store(last.unwrap_or_else(|| (self.ledger.crashes() + 1) * PER_CRASH), Ordering::SeqCst);
-        self.ledger.note_crashes(self.crashes());
+        self.opened.store(last.unwrap_or_else(|| (self.mount_state.crashes() + 1) * PER_CRASH), Ordering::SeqCst);
+        self.mount_state.note_crashes(self.crashes());
         for fact in facts {
             match *fact {
                 Fact::Open { handle, node } => self.add(FileHandle(handle), node),
@@ -142,7 +142,7 @@ impl Handles {
 
     fn add(&self, handle: FileHandle, ino: u64) {
         self.files.lock().insert(handle.0, ino);
-        self.ledger.note(Fact::Open { handle: handle.0, node: ino });
+        self.mount_state.note(Fact::Open { handle: handle.0, node: ino });
         if reads_and_writes(handle) {
             self.mappable.lock().entry(ino).or_default().insert(handle.0);
         }
@@ -168,17 +168,17 @@ impl Handles {
         self.opened.load(Ordering::SeqCst)
     }
 
-    /// Forgets the locks on these inodes, and returns them. The ledger keeps them.
+    /// Forgets the locks on these inodes, and returns them. The mount state keeps them.
     pub(crate) fn take_locks(&self, is_lost: impl Fn(u64) -> bool) -> Vec<Claim> {
         self.noted_locks.lock().extract_if(|(node, _), _| is_lost(*node)).flat_map(|(_, claims)| claims).collect()
     }
 
-    /// Makes the ledger show the locks that an owner holds on a file now.
+    /// Makes the mount state show the locks that an owner holds on a file now.
     pub(crate) fn note_locks(&self, ino: u64, owner: LockOwner, held: impl FnOnce() -> Vec<Claim>) {
         let mut noted = self.noted_locks.lock();
         let (before, now) = (noted.remove(&(ino, owner.0)).unwrap_or_default(), HashSet::from_iter(held()));
-        now.difference(&before).for_each(|claim| self.ledger.note(Fact::Lock(*claim)));
-        before.difference(&now).for_each(|claim| self.ledger.erase(Fact::Lock(*claim)));
+        now.difference(&before).for_each(|claim| self.mount_state.note(Fact::Lock(*claim)));
+        before.difference(&now).for_each(|claim| self.mount_state.erase(Fact::Lock(*claim)));
         if !now.is_empty() {
             noted.insert((ino, owner.0), now);
         }
@@ -194,21 +194,21 @@ impl Handles {
     /// Records that an owner took a lock through a handle.
     pub(crate) fn locked(&self, handle: FileHandle, owner: LockOwner) {
         self.owners.lock().entry(handle.0).or_default().insert(owner.0);
-        self.ledger.note(Fact::Owner { handle: handle.0, owner: owner.0 });
+        self.mount_state.note(Fact::Owner { handle: handle.0, owner: owner.0 });
     }
 
     /// A process closed a descriptor of the handle, which releases its locks on the file.
     pub(crate) fn flushed(&self, handle: FileHandle, owner: LockOwner) {
         if let Some(owners) = self.owners.lock().get_mut(&handle.0) {
             owners.remove(&owner.0);
-            self.ledger.erase(Fact::Owner { handle: handle.0, owner: owner.0 });
+            self.mount_state.erase(Fact::Owner { handle: handle.0, owner: owner.0 });
         }
     }
 
     /// Claims the duty to close a handle's file. Returns false if the end of the mount has claimed it.
     pub(crate) fn claim(&self, handle: FileHandle) -> bool {
         let node = self.files.lock().remove(&handle.0);
-        node.inspect(|&node| self.ledger.erase(Fact::Open { handle: handle.0, node })).is_some()
+        node.inspect(|&node| self.mount_state.erase(Fact::Open { handle: handle.0, node })).is_some()
     }
 
     /// Claims all files that are still open, with the kernel's inode numbers.
@@ -219,7 +219,7 @@ impl Handles {
     /// Releases a handle. Returns the owners whose locks end with it.
     pub(crate) fn released(&self, ino: u64, handle: FileHandle) -> impl Iterator<Item = LockOwner> + use<> {
         if is_direct(handle) && self.failed.lock().remove(&handle.0) {
-            self.ledger.erase(Fact::Failed { handle: handle.0 });
+            self.mount_state.erase(Fact::Failed { handle: handle.0 });
         }
         if reads_and_writes(handle)
             && let Entry::Occupied(mut open) = self.mappable.lock().entry(ino)
@@ -230,7 +230,7 @@ impl Handles {
             }
         }
         let owners = self.owners.lock().remove(&handle.0).unwrap_or_default();
-        owners.iter().for_each(|&owner| self.ledger.erase(Fact::Owner { handle: handle.0, owner }));
+        owners.iter().for_each(|&owner| self.mount_state.erase(Fact::Owner { handle: handle.0, owner }));
         owners.into_iter().map(LockOwner)
     }
 }

@@ -10,8 +10,8 @@
 //! Excludes: the numbers of the root (`translate`), and how the child gets to its directory (`mount::detached`).
 
 use super::translate::Identity;
-use crate::outlive::Ledger;
-use crate::outlive::ledger::Fact;
+use crate::outlive::MountState;
+use crate::outlive::mount_state::Fact;
 use cluster::BoxFuture;
 use fs::{FileKind, Ino};
 use fuser::{Errno, FileAttr, Generation, INodeNo, ReplyAttr, ReplyEntry};
@@ -36,11 +36,13 @@ pub struct HiddenRoot {
 
 impl HiddenRoot {
     /// The hidden root that a mount has: a `new` one, or that of the previous daemon. Older daemons made mounts without one.
-    pub(crate) fn of(new: Option<HiddenRoot>, ledger: &Ledger) -> Option<HiddenRoot> {
+    pub(crate) fn of(new: Option<HiddenRoot>, mount_state: &MountState) -> Option<HiddenRoot> {
         if new.is_some() {
-            ledger.note(Fact::HiddenRoot);
+            mount_state.note(Fact::HiddenRoot);
         }
-        new.or_else(|| ledger.facts().contains(&Fact::HiddenRoot).then(|| HiddenRoot { is_attached: watch::Sender::new(true) }))
+        new.or_else(|| {
+            mount_state.facts().contains(&Fact::HiddenRoot).then(|| HiddenRoot { is_attached: watch::Sender::new(true) })
+        })
     }
 
     /// Records that the mount is on its directory.

@@ -8,7 +8,7 @@ use super::fuse::Fuse;
 use super::peer::Peer;
 use super::translate::errno;
 use crate::caller::{Rights, permissions};
-use crate::fence::Source;
+use crate::loss_guard::Source;
 use fs::ops::Flags;
 use fs::{FsError, Ino, Result, meters};
 use fuser::{Errno, FileHandle, INodeNo, OpenAccMode, OpenFlags, ReplyIoctl, Request};

@@ -3,15 +3,15 @@
 //! Record locks (`fcntl`) and flock are two separate spaces.
 //!
 //! The kernel does not say which lock a request relies on, and a program may never use its lock file again. So a lost lock spoils
-//! all handles of its file, and bars its program (`fence`).
+//! all handles of its file, and blocks its program (`loss_guard`).
 //!
 //! Any signal ends a wait for a lock. The kernel restarts the call if the signal's handler has `SA_RESTART`.
 
 use super::context::Context;
 use crate::caller::{Rights, Thread};
-use crate::fence::{self, Lost, LostLock};
 use crate::kernel::unanswered::Unanswered;
-use crate::outlive::ledger::Fact;
+use crate::loss_guard::{self, Lost, LostLock};
+use crate::outlive::mount_state::Fact;
 use fs::Ino;
 use fuser::{Errno, FileHandle, INodeNo, LockOwner, ReplyLock};
 use nix::libc::{F_RDLCK, F_UNLCK, F_WRLCK};
@@ -84,7 +84,7 @@ impl Context {
         call: LockCall,
     ) -> Result<(), Errno> {
         let LockCall { space, range, typ, pid, waits } = call;
-        if typ != F_UNLCK && self.fence.is_spoiled(node.0, handle) {
+        if typ != F_UNLCK && self.loss_guard.is_spoiled(node.0, handle) {
             return Err(Errno::EIO);
         }
         let (locks, target, kind, thread) =
@@ -105,7 +105,7 @@ impl Context {
             self.note_locks(node, owner, Some(caller));
         }
         let Some(kind) = kind else { return Ok(()) };
-        let program = self.fence.actor(thread).await.program;
+        let program = self.loss_guard.actor(thread).await.program;
         let wait = match waits {
             false => Wait::No,
             // No deadlock check, as on other file systems: any process can release such a lock, so a cycle of waits may still resolve.
@@ -123,7 +123,7 @@ impl Context {
         let asking = locks.lock(target, owner.0, range, kind, pid, wait, Box::pin(interrupted));
         let answer = match wait {
             Wait::No => asking.await,
-            _ => self.door.wait_outside(request, waiting_for(Cause::Lock, std::pin::pin!(asking))).await,
+            _ => self.quiescer.wait_outside(request, waiting_for(Cause::Lock, std::pin::pin!(asking))).await,
         };
         match answer {
             Ok(LockAnswer::Done) => {}
@@ -132,7 +132,7 @@ impl Context {
             Ok(_) => return Err(Errno::EAGAIN),
             Err(_) => return Err(Errno::EIO),
         }
-        self.fence.losses().hold(handle.0, program);
+        self.loss_guard.losses().hold(handle.0, program);
         self.handles.locked(handle, owner);
         self.note_locks(node, owner, Some(caller));
         if self.fs.has_new_name(Ino(node.0)) {
@@ -144,7 +144,7 @@ impl Context {
         Ok(())
     }
 
-    /// Notes an owner's locks on a file in the ledger, and counts them. Without a caller, it asks their process.
+    /// Notes an owner's locks on a file in the mount state, and counts them. Without a caller, it asks their process.
     fn note_locks(&self, node: INodeNo, owner: LockOwner, caller: Option<&Rights>) {
         let Some(locks) = &self.locks else { return };
         self.handles.note_locks(node.0, owner, || {
@@ -154,7 +154,7 @@ impl Context {
             self.lock_limit.note((node.0, owner.0), claims.len(), user);
             claims
         });
-        self.ledger.note_epoch(locks.epoch());
+        self.mount_state.note_epoch(locks.epoch());
     }
 
     /// Notes the locks that this daemon has taken over from the previous one.
@@ -164,7 +164,7 @@ impl Context {
 
     /// This node has lost its locks on these objects. `inherited` are those that a previous daemon has noted.
     pub(crate) fn lose_locks(&self, objects: &[ObjectId], inherited: &[Claim]) {
-        let files = BTreeSet::from_iter(fence::inodes(objects));
+        let files = BTreeSet::from_iter(loss_guard::inodes(objects));
         let mut claims = self.handles.take_locks(|node| files.contains(&Ino(node)));
         claims.extend(inherited);
         let pids = BTreeMap::from_iter(claims.iter().map(|claim| ((claim.target.object, claim.owner), claim.pid)));
@@ -172,12 +172,12 @@ impl Context {
             Some((handle, LostLock::new(Ino(node), *pids.get(&(ObjectId::Inode(node), owner.0))?)))
         });
         let held = Vec::from_iter(held);
-        self.fence.lose_locks(&files, &held);
+        self.loss_guard.lose_locks(&files, &held);
         let lost = BTreeSet::from_iter(held.into_iter().map(|(_, lock)| lock));
         if let Some(report) = self.on_loss.get().filter(|_| !lost.is_empty()) {
             report(Lost::Locks(lost.into_iter().collect()));
         }
-        claims.into_iter().for_each(|claim| self.ledger.erase(Fact::Lock(claim)));
+        claims.into_iter().for_each(|claim| self.mount_state.erase(Fact::Lock(claim)));
     }
 
     /// Drops outdated pages after a thread acquires a lock, because it will read the previous holder's writes. Loads from a

@@ -10,13 +10,13 @@
 //!
 //! Invariant: the disk knows which losses no `fsync` has reported, and limits their number. The mount's table follows it.
 //!
-//! Excludes: the table (`fence`), and `syncfs` (`loss_reports`).
+//! Excludes: the table (`loss_guard`), and `syncfs` (`loss_reports`).
 
 use super::context::Context;
 use super::handles;
 use super::peer::Peer;
 use crate::caller::Actor;
-use crate::outlive::ledger::Report;
+use crate::outlive::mount_state::Report;
 use fs::{FsError, Ino};
 use fuser::FileHandle;
 use sld::{DiskError, FlushTarget};
@@ -27,17 +27,17 @@ const LOST: FsError = FsError::Disk(DiskError::Lost);
 impl Context {
     /// Records that the disk has lost changes of these inodes.
     pub(crate) fn note_losses(&self, files: &BTreeSet<Ino>) {
-        self.fence.losses().owe(files);
+        self.loss_guard.losses().owe(files);
         for &ino in files {
             // Another mount may have changed a generation that this one has never seen.
             let generation = self.cache.generation(ino.0).filter(|_| ino != self.fs.root() && !self.siblings.has_others());
-            self.fence.losses().reports.insert(ino, Report { generation, ..Report::default() });
+            self.loss_guard.losses().reports.insert(ino, Report { generation, ..Report::default() });
         }
     }
 
     /// Records that the mount has refused mapped pages of a file. No program waits for the error, so the file's handles fail.
     pub(crate) fn drop_stores(&self, ino: Ino) {
-        if self.fence.drop_pages(ino, self.cache.generation(ino.0).unwrap_or(0)) {
+        if self.loss_guard.drop_pages(ino, self.cache.generation(ino.0).unwrap_or(0)) {
             self.fs.disk().inherit_losses(&[ino.object()]);
         }
         self.hide_stores(ino);
@@ -50,7 +50,7 @@ impl Context {
     }
 
     fn unreported(&self) -> Vec<Ino> {
-        self.fence.losses().reports.keys().copied().collect()
+        self.loss_guard.losses().reports.keys().copied().collect()
     }
 
     /// Tells the disk of the reports that the previous daemon still owed.
@@ -62,19 +62,20 @@ impl Context {
     pub(crate) fn settle_loss(&self, ino: Ino) {
         // The disk locks the table while it holds its own lock. So this cannot ask under the table's lock, and asks twice.
         let has_loss = || self.fs.disk().has_loss(ino.object());
-        if !self.fence.losses().reports.contains_key(&ino) || has_loss() {
+        if !self.loss_guard.losses().reports.contains_key(&ino) || has_loss() {
             return;
         }
-        let report = self.fence.losses().reports.remove(&ino);
+        let report = self.loss_guard.losses().reports.remove(&ino);
         if let Some(report) = report.filter(|_| has_loss()) {
-            self.fence.losses().reports.insert(ino, Report { generation: report.generation, ..Report::default() });
+            self.loss_guard.losses().reports.insert(ino, Report { generation: report.generation, ..Report::default() });
         }
     }
 
     /// Forgets a loss if another node has given the inode's number to a new file, which has this generation.
     pub(crate) async fn spare_successor(&self, ino: Ino, generation: u64) {
-        let concerns_other =
-            || self.fence.losses().reports.get(&ino).and_then(|report| report.generation).is_some_and(|lost| lost != generation);
+        let concerns_other = || {
+            self.loss_guard.losses().reports.get(&ino).and_then(|report| report.generation).is_some_and(|lost| lost != generation)
+        };
         if !concerns_other() {
             return;
         }
@@ -90,7 +91,7 @@ impl Context {
     /// Ends the report of a file for the next run of the service that lost its contents. That run recovers as after a power
     /// failure, and an error from its first `fsync` would stop it again.
     pub(crate) async fn spare_fresh_run(&self, actor: &Actor, ino: Ino) {
-        if self.fence.losses().starts_afresh(actor, ino) {
+        if self.loss_guard.losses().starts_afresh(actor, ino) {
             // The box keeps the futures of all other opens small.
             Box::pin(self.forget_loss(ino)).await;
         }
@@ -112,7 +113,7 @@ impl Context {
         if !self.fs.disk().has_loss(ino.object()) {
             return false;
         }
-        let mut losses = self.fence.losses();
+        let mut losses = self.loss_guard.losses();
         let mut report = losses.reports.get(&ino).copied().unwrap_or_default();
         let was_warned = std::mem::replace(call(&mut report), true);
         losses.reports.insert(ino, report);
@@ -123,7 +124,7 @@ impl Context {
     pub(crate) fn warn_at_close(&self, ino: Ino, handle: FileHandle) -> Result<(), FsError> {
         // A script never syncs its log, and each of its commands closes that handle. So an acknowledgement ends the repetitions.
         let owes = || {
-            let losses = self.fence.losses();
+            let losses = self.loss_guard.losses();
             !losses.are_acknowledged && losses.owed.contains_key(&handle.0)
         };
         let is_lost = handles::is_direct(handle) && (self.is_first_warning(ino, |report| &mut report.at_close) || owes());
@@ -132,7 +133,7 @@ impl Context {
 
     /// Call this before the file with this name is renamed.
     pub(crate) async fn warn_at_rename(&self, dir: Ino, name: &[u8]) -> Result<(), FsError> {
-        if self.fence.losses().reports.is_empty() {
+        if self.loss_guard.losses().reports.is_empty() {
             return Ok(());
         }
         match self.fs.lookup(dir, name).await {
@@ -147,11 +148,11 @@ impl Context {
         let synced = self.fs.fsync(ino, data_only).await;
         if synced.is_ok() {
             self.twins.durable(began, self.identity.node(ino));
-            self.fence.synced(ino, mark);
+            self.loss_guard.synced(ino, mark);
         }
         self.settle_loss(ino);
         if matches!(synced, Ok(()) | Err(LOST))
-            && handle.is_some_and(|handle| self.fence.losses().owed.remove(&handle.0).is_some())
+            && handle.is_some_and(|handle| self.loss_guard.losses().owed.remove(&handle.0).is_some())
         {
             return Err(LOST);
         }

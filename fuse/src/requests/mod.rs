@@ -2,11 +2,9 @@
 
 pub(super) mod change;
 pub(super) mod context;
-pub(super) mod door;
 mod drive;
 mod entry_reply;
 pub(super) mod fuse;
-mod gate;
 pub(super) mod getattr;
 pub(super) mod handles;
 pub(super) mod hidden_root;
@@ -15,10 +13,12 @@ pub(super) mod linger;
 pub(super) mod lock_limit;
 pub(super) mod locks;
 pub(super) mod lost_files;
+mod name_barrier;
 mod naming;
 pub(super) mod past;
 pub(super) mod peer;
 pub(super) mod publish;
+pub(super) mod quiescer;
 pub(super) mod readdirplus;
 mod readers;
 pub(super) mod rename_race;

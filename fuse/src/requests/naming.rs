@@ -4,10 +4,10 @@ use super::context::Context;
 use super::entry_reply::EntryReply;
 use super::publish::Occasion;
 use crate::caller::Thread;
-use crate::fence::Source;
 use crate::kernel::cached::naming::Renaming;
 use crate::kernel::cached::{Moment, ReplyKind};
 use crate::kernel::found::Found;
+use crate::loss_guard::Source;
 use fs::{Caller, FsError, NewNode, RenameFlags};
 use fuser::{INodeNo, ReplyEntry};
 
@@ -44,7 +44,7 @@ impl Context {
         flags: RenameFlags,
     ) -> Result<(), FsError> {
         for (directory, name) in places {
-            self.spare_shelf(directory, name).await?;
+            self.spare_snapshot_dir(directory, name).await?;
         }
         let [(from, name), (to, new_name)] = places.map(|(directory, name)| (self.ino(directory), name));
         self.admit(Source::Thread(Thread(caller.pid)), to).await?;

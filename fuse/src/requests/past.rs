@@ -7,11 +7,11 @@
 //! Excludes: the requests that would change a snapshot (`route`).
 
 mod ahead;
-mod shelf;
 mod site;
+mod snapshot_dir;
 
 pub(crate) use ahead::Ahead;
-pub(super) use shelf::SHELF;
+pub(super) use snapshot_dir::SNAPSHOT_DIR;
 
 use super::context::Context;
 use super::drive::{OnKill, operation};
@@ -43,8 +43,8 @@ impl Fuse {
     pub(super) fn lookup_past(&self, request: &Request, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let (name, reply) = (name.as_bytes().to_vec(), EntryReply::new(reply, request.pid()));
         operation!(self, request, LOOKUP, |cx, start, thread| {
-            if dir == SHELF {
-                return cx.look_on_shelf(start, thread, &name, reply).await;
+            if dir == SNAPSHOT_DIR {
+                return cx.look_in_snapshot_dir(start, thread, &name, reply).await;
             }
             match cx.find_past(dir, &name).await {
                 Ok(found) => cx.enter(start, found, reply),
@@ -60,7 +60,7 @@ impl Fuse {
         if flags.acc_mode() != OpenAccMode::O_RDONLY {
             return reply.error(Errno::EROFS);
         }
-        if node == SHELF {
+        if node == SNAPSHOT_DIR {
             return reply.opened(FileHandle(0), FopenFlags::empty());
         }
         operation!(self, request, OPEN, |cx, start, thread| {
@@ -131,9 +131,9 @@ impl Context {
 
     /// The attributes of an inode, and their lifetime.
     pub(super) async fn stat_past(&self, node: INodeNo, handle: Option<FileHandle>) -> Result<(Duration, FileAttr)> {
-        if node == SHELF {
-            let shelf = self.shelf();
-            return Ok((shelf.lifetime, shelf.attributes));
+        if node == SNAPSHOT_DIR {
+            let snapshot_dir = self.snapshot_dir();
+            return Ok((snapshot_dir.lifetime, snapshot_dir.attributes));
         }
         let (site, lifetime) = (self.site(node, handle)?, self.lease());
         Ok((lifetime, self.past_attributes(&site, &site.view.attributes(site.ino).await?)))
@@ -141,21 +141,21 @@ impl Context {
 
     async fn find_past(&self, dir: INodeNo, name: &[u8]) -> Result<Shown> {
         let site = self.site(dir, None)?;
-        if name == b".." && self.is_on_shelf(&site) {
-            return Ok(self.shelf());
+        if name == b".." && self.is_in_snapshot_dir(&site) {
+            return Ok(self.snapshot_dir());
         }
         Ok(self.show(&site, &site.view.lookup(site.ino, name).await?))
     }
 
     pub(super) async fn list_past(&self, (node, handle): Opened, offset: u64, detail: Detail, sink: Sink<'_>) -> Result<()> {
-        if node == SHELF {
-            self.list_shelf(offset, detail, sink).await;
+        if node == SNAPSHOT_DIR {
+            self.list_snapshot_dir(offset, detail, sink).await;
             return Ok(());
         }
         let site = self.site(node, Some(handle))?;
         site.view.check_complete(site.ino).await?;
         let mut pass_on = |entry: DirEntry| match &entry.attributes {
-            _ if entry.name == ".." && self.is_on_shelf(&site) => sink(&entry, self.shelf()),
+            _ if entry.name == ".." && self.is_in_snapshot_dir(&site) => sink(&entry, self.snapshot_dir()),
             Some(found) if entry.ino != self.fs.root() => sink(&entry, self.show(&site, found)),
             _ => sink(&entry, self.stand_in(site.number, self.past_number(&site, entry.ino), entry.kind)),
         };
@@ -163,7 +163,7 @@ impl Context {
     }
 
     /// Whether a site is a directory directly in `.snapshots`.
-    fn is_on_shelf(&self, site: &Site) -> bool {
+    fn is_in_snapshot_dir(&self, site: &Site) -> bool {
         self.pinned.is_none() && site.ino == self.fs.root()
     }
 

@@ -2,7 +2,7 @@
 
 use super::context::Context;
 use crate::caller::Ticks;
-use crate::outlive::ledger::Fact;
+use crate::outlive::mount_state::Fact;
 use cluster::BoxFuture;
 use fs::{Attributes, Ino, MountId};
 use parking_lot::Mutex;
@@ -40,7 +40,7 @@ pub(crate) trait Peer: Send + Sync {
     /// has cached.
     fn distrust(&self) -> Duration;
     fn id(&self) -> MountId;
-    /// Notes in the ledger that this node still holds its locks.
+    /// Notes in the mount state that this node still holds its locks.
     fn note_epoch(&self);
 }
 
@@ -72,7 +72,7 @@ impl Peer for Context {
     }
 
     fn undone(&self, facts: &[Fact]) {
-        self.fence.undo(facts, Ticks::now()).into_iter().for_each(|ino| self.hide_stores(ino));
+        self.loss_guard.undo(facts, Ticks::now()).into_iter().for_each(|ino| self.hide_stores(ino));
     }
 
     fn lost(&self, files: &BTreeSet<Ino>) {
@@ -132,9 +132,9 @@ impl Peer for Context {
     }
 
     fn note_epoch(&self) {
-        // Until the session starts, the ledger may have locks that are lost.
+        // Until the session starts, the mount state may have locks that are lost.
         if let Some(locks) = self.locks.as_ref().filter(|_| self.greeting.get().is_some()) {
-            self.ledger.note_epoch(locks.epoch());
+            self.mount_state.note_epoch(locks.epoch());
         }
     }
 }

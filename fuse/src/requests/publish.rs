@@ -15,7 +15,7 @@ use fuser::{Errno, FileAttr, Generation, INodeNo, OpenFlags, ReplyAttr, ReplyCre
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The lifetime of a directory's name, if a gate has to wait until it expires.
+/// The lifetime of a directory's name, if a name barrier has to wait until it expires.
 const BRIEF: Duration = Duration::from_millis(60);
 
 /// A reply with an inode.
@@ -77,7 +77,7 @@ impl Context {
             shown.blocks = 1;
         }
         // A reader whose handle is spoiled must get an error. A rename that restarts must be seen.
-        let must_ask = may_fill || self.fence.has_spoiled(node) || is_directory && self.renames.watch(node);
+        let must_ask = may_fill || self.loss_guard.has_spoiled(node) || is_directory && self.renames.watch(node);
         let answer = Answer {
             thread,
             generation,

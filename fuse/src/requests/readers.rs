@@ -4,7 +4,7 @@
 //! signals in the kernel. `fuser` cannot stop its threads. So each of them rests after its next request, and a *waker* makes requests
 //! for the idle ones.
 //!
-//! Invariant: no request of a waker waits at a shut door. The process could neither end nor replace its program then.
+//! Invariant: no request of a waker waits at a shut quiescer. The process could neither end nor replace its program then.
 
 use crate::kernel::own_fds::use_own_fds;
 use linux::Device;

@@ -46,7 +46,7 @@ impl Context {
                 return Err(FsError::Stale);
             }
             if self.fs.is_open(ino) {
-                self.fence.retire(ino, opened);
+                self.loss_guard.retire(ino, opened);
             }
             if !self.invalidator.recognise(thread) {
                 let _ = tokio::time::timeout(RETIRE_MAX, self.invalidator.retire(ino.0, other)).await;

@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long the daemon tracks a thread with a restarted call. It must track them all, because no call survives a second `ESTALE`.
-const TURN_LASTS: Duration = Duration::from_secs(5);
+const RETRY_LASTS: Duration = Duration::from_secs(5);
 /// Maximum attempts of a restarted call to create a file that other nodes keep creating and removing, and the pause between them.
 const TRIES_MAX: u32 = 50;
 const PAUSE: Duration = Duration::from_millis(1);
@@ -56,7 +56,7 @@ impl Vanished {
 
     /// Whether the thread must have restarted its call.
     fn is_restarted(&self, thread: u32) -> bool {
-        self.threads.lock().iter().any(|(other, at)| *other == thread && at.elapsed() < TURN_LASTS)
+        self.threads.lock().iter().any(|(other, at)| *other == thread && at.elapsed() < RETRY_LASTS)
     }
 
     /// The thread is about to get `ESTALE`. Returns whether it had one before in this call.
@@ -66,7 +66,7 @@ impl Vanished {
             return false;
         }
         let mut threads = self.threads.lock();
-        threads.retain(|(_, at)| at.elapsed() < TURN_LASTS);
+        threads.retain(|(_, at)| at.elapsed() < RETRY_LASTS);
         // The kernel does not restart the call for each error: it may look up a name twice in one attempt. So the thread stays in
         // the list.
         if threads.iter().any(|(other, _)| *other == thread) {
@@ -117,7 +117,7 @@ impl Context {
         }
         let opened = self.fs.open(ino, flags).await.map_err(|error| self.vanished.note(thread, error))?;
         self.vanished.forget(thread);
-        if flags.read && !self.fence.may_read(actor, ino, opened.generation).await {
+        if flags.read && !self.loss_guard.may_read(actor, ino, opened.generation).await {
             self.fs.close(ino).await?;
             return Err(FsError::Refused);
         }
@@ -135,12 +135,12 @@ impl Context {
         mode: u32,
         flags: fuser::OpenFlags,
     ) -> Result<(Attributes, ReplyKind), FsError> {
-        for turn in 0..=TRIES_MAX {
+        for attempt in 0..=TRIES_MAX {
             match self.by_name(caller.pid, self.fs.make(caller, dir, name, NewNode::File, mode)).await {
                 Err(FsError::Exists) if flags.0 & libc::O_EXCL == 0 => {}
                 made => return made.map(|made| (made, ReplyKind::New)),
             }
-            if turn == 0 && !self.vanished.is_second(caller.pid) {
+            if attempt == 0 && !self.vanished.is_second(caller.pid) {
                 return Err(FsError::Stale);
             }
             // The kernel has restarted the call already. It checks and truncates nothing of a file that it believes to be new.
@@ -167,13 +167,13 @@ mod tests {
         let is_second = |thread| vanished.is_second(thread);
         assert!(!vanished.is_restarted(7) && !is_second(7));
         assert!(vanished.is_restarted(7) && is_second(7) && is_second(7) && !is_second(8));
-        tokio::time::advance(TURN_LASTS).await;
+        tokio::time::advance(RETRY_LASTS).await;
         assert!(!is_second(7), "that call has ended");
         vanished.forget(7);
         assert!(!is_second(7) && !is_second(0) && !is_second(0));
         (0..1000).for_each(|thread| _ = is_second(thread));
         assert!((1..1000).all(is_second));
-        tokio::time::advance(TURN_LASTS).await;
+        tokio::time::advance(RETRY_LASTS).await;
         assert!(!is_second(7) && vanished.threads.lock().len() == 1);
     }
 }

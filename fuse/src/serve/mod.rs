@@ -13,10 +13,10 @@ pub use handle::MountHandle;
 pub use options::{EnableFlags, ServeOptions};
 pub use session::Delay;
 
-use crate::fence::{BarredProgram, Lost};
+use crate::loss_guard::{BlockedProgram, Lost};
 use crate::mount;
-use crate::outlive::Remains;
-use crate::outlive::ledger::Fact;
+use crate::outlive::InheritedMount;
+use crate::outlive::mount_state::Fact;
 use fs::{AccessTimes, FileSystem};
 use mounts::Mounts;
 use std::io;
@@ -62,12 +62,12 @@ impl Server {
 
     /// The control groups whose calls a mount has refused since the last call, even if their processes have ended.
     pub fn take_refused_groups(&self) -> Vec<String> {
-        self.mounts.fences().iter().flat_map(|fence| fence.losses().groups.take()).collect()
+        self.mounts.loss_guards().iter().flat_map(|loss_guard| loss_guard.losses().groups.take()).collect()
     }
 
     /// The processes whose calls a mount would refuse because of a loss. Reads all of `/proc` if there are any.
-    pub fn barred(&self) -> Vec<BarredProgram> {
-        let mut all: Vec<BarredProgram> = self.mounts.fences().iter().flat_map(|fence| fence.barred()).collect();
+    pub fn blocked(&self) -> Vec<BlockedProgram> {
+        let mut all: Vec<BlockedProgram> = self.mounts.loss_guards().iter().flat_map(|loss_guard| loss_guard.blocked()).collect();
         all.sort();
         all.dedup_by(|next, kept| {
             let is_same = (next.pid, next.reason) == (kept.pid, kept.reason);
@@ -79,8 +79,8 @@ impl Server {
 
     /// Lets all programs change the mounts and open all files again. Spoiled descriptors still fail, and `fsync` still reports
     /// the losses.
-    pub fn lift_bars(&self) {
-        self.mounts.fences().iter().for_each(|fence| fence.acknowledge());
+    pub fn unblock_programs(&self) {
+        self.mounts.loss_guards().iter().for_each(|loss_guard| loss_guard.acknowledge());
     }
 
     /// Sets when reads change access times, for all mounts.
@@ -97,13 +97,18 @@ impl Server {
         self.resume(fuse, options, None).map(|(handle, _)| handle)
     }
 
-    /// Like `serve`. With a predecessor, it continues a mount and its ledger. The mount becomes ready, but
+    /// Like `serve`. With a predecessor, it continues a mount and its mount state. The mount becomes ready, but
     /// takes no request until the caller drops the [`Delay`].
-    pub fn resume(&self, fuse: OwnedFd, options: ServeOptions, predecessor: Option<Remains>) -> io::Result<(MountHandle, Delay)> {
+    pub fn resume(
+        &self,
+        fuse: OwnedFd,
+        options: ServeOptions,
+        predecessor: Option<InheritedMount>,
+    ) -> io::Result<(MountHandle, Delay)> {
         // The mount of a snapshot has no share in the live files. So it hears of no change, and costs the other mounts nothing.
         let (mounts, options) = match options.pinned {
             Some(number) => {
-                options.ledger.note(Fact::Pinned(number));
+                options.mount_state.note(Fact::Pinned(number));
                 (Arc::default(), ServeOptions { locks: None, notices: None, ..options })
             }
             None => {

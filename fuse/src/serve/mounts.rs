@@ -3,16 +3,16 @@
 use super::{OnLoss, ServeOptions};
 use crate::HiddenRoot;
 use crate::caller::loss_reports::Reports;
-use crate::fence::{Fence, Pending};
 use crate::kernel::cached::KernelCache;
 use crate::kernel::invalidate::Invalidator;
 use crate::kernel::notifier::Notifier;
 use crate::kernel::page_twins::Twins;
+use crate::loss_guard::{LossGuard, Pending};
 use crate::requests::context::{Context, Mount};
-use crate::requests::door::Door;
 use crate::requests::handles::Handles;
 use crate::requests::lock_limit::LockLimit;
 use crate::requests::peer::{Peer, Peers, SiblingMounts};
+use crate::requests::quiescer::Quiescer;
 use crate::requests::translate::Identity;
 use fs::{FileSystem, MountId};
 use parking_lot::Mutex;
@@ -29,7 +29,7 @@ use tokio::sync::watch;
 pub(super) struct Mounts {
     pub(super) peers: Arc<Peers>,
     pub(super) pending: Arc<Mutex<Pending>>,
-    fences: Mutex<Vec<Weak<Fence>>>,
+    loss_guards: Mutex<Vec<Weak<LossGuard>>>,
     made: AtomicU64,
     pub(super) losses: Arc<OnceLock<Box<OnLoss>>>,
     pub(super) reports: Arc<Reports>,
@@ -45,29 +45,29 @@ impl Mounts {
         options: ServeOptions,
         stop: watch::Receiver<bool>,
     ) -> io::Result<Arc<Context>> {
-        let (cache, door) = (Arc::new(KernelCache::new(options.ledger.clone())), Arc::<Door>::default());
-        let identity = Identity::new(fs.root(), HiddenRoot::of(options.hidden_root, &options.ledger));
+        let (cache, quiescer) = (Arc::new(KernelCache::new(options.mount_state.clone())), Arc::<Quiescer>::default());
+        let identity = Identity::new(fs.root(), HiddenRoot::of(options.hidden_root, &options.mount_state));
         let (root, runtime) = (identity.root_node(), Handle::current());
-        let invalidator = Invalidator::new(fuse.try_clone()?, &cache, &door, options.directory, root, runtime.clone())?;
+        let invalidator = Invalidator::new(fuse.try_clone()?, &cache, &quiescer, options.directory, root, runtime.clone())?;
         let siblings = SiblingMounts::join(&self.peers);
         if let Some(notices) = &options.notices {
             self.handle_notices(notices, fs);
         }
-        let fence = Arc::new(Fence::new(&options.ledger, &self.pending, options.is_service.clone()));
-        self.fences.lock().push(Arc::downgrade(&fence));
+        let loss_guard = Arc::new(LossGuard::new(&options.mount_state, &self.pending, options.is_service.clone()));
+        self.loss_guards.lock().push(Arc::downgrade(&loss_guard));
         let mount = Arc::new(Mount {
             id: MountId(self.made.fetch_add(1, Ordering::Relaxed)),
-            notifier: Notifier::new(&invalidator, door.clone()),
+            notifier: Notifier::new(&invalidator, quiescer.clone()),
             background: Default::default(),
             trials: Default::default(),
             linger: Default::default(),
             waits: Arc::default(),
             abilities: OnceLock::new(),
-            handles: Handles::new(options.ledger.clone()),
-            ledger: options.ledger,
+            handles: Handles::new(options.mount_state.clone()),
+            mount_state: options.mount_state,
             on_loss: self.losses.clone(),
             refuses_stores: watch::Sender::default(),
-            fence,
+            loss_guard,
             twins: Twins::new(),
             maps_direct: AtomicBool::new(false),
             notices: options.notices,
@@ -77,7 +77,7 @@ impl Mounts {
             siblings,
             cache,
             invalidator,
-            door,
+            quiescer,
             greeting: OnceLock::new(),
             lifetime: options.lifetime,
             stuck: options.stuck,
@@ -132,10 +132,10 @@ impl Mounts {
         }));
     }
 
-    pub(super) fn fences(&self) -> Vec<Arc<Fence>> {
-        let mut fences = self.fences.lock();
-        fences.retain(|fence| fence.strong_count() > 0);
-        fences.iter().filter_map(Weak::upgrade).collect()
+    pub(super) fn loss_guards(&self) -> Vec<Arc<LossGuard>> {
+        let mut loss_guards = self.loss_guards.lock();
+        loss_guards.retain(|loss_guard| loss_guard.strong_count() > 0);
+        loss_guards.iter().filter_map(Weak::upgrade).collect()
     }
 
     pub(super) fn peers(&self) -> Vec<Arc<dyn Peer>> {

@@ -1,6 +1,6 @@
 //! The options that a mount gets from the node that serves it.
 
-use crate::{HiddenRoot, IsService, Ledger, Lifetime};
+use crate::{HiddenRoot, IsService, Lifetime, MountState};
 use cluster::BoxFuture;
 use cluster::config::SnapshotPoint;
 use fs::AccessTimes;
@@ -36,7 +36,7 @@ pub struct ServeOptions {
     /// When reads change access times. The last mount decides for the whole file system on this node.
     pub access_times: AccessTimes,
     /// Keeps what the next daemon needs.
-    pub ledger: Arc<Ledger>,
+    pub mount_state: Arc<MountState>,
     /// For a new mount that is still [`Detached`](crate::Detached).
     pub hidden_root: Option<HiddenRoot>,
     /// The snapshot that the mount shows instead of the live file system. Such a mount ignores `locks` and `access_times`.
@@ -62,7 +62,7 @@ impl Default for ServeOptions {
             lifetime: Arc::new(|| LIFETIME),
             stuck: Arc::new(|| Duration::ZERO),
             access_times: AccessTimes::default(),
-            ledger: Arc::default(),
+            mount_state: Arc::default(),
             hidden_root: None,
             pinned: None,
             is_read_only: false,

@@ -42,7 +42,7 @@ pub(super) fn start(
     stop: watch::Sender<bool>,
 ) -> io::Result<(MountHandle, Delay)> {
     let (mount, mounted_on, config) = (Arc::downgrade(&cx), directory.clone(), config(threads));
-    cx.door.readers.set_count(config.n_threads.unwrap_or(1));
+    cx.quiescer.readers.set_count(config.n_threads.unwrap_or(1));
     let ((state, states), (delay, delayed)) = (watch::channel(State::Starting), std::sync::mpsc::channel());
     let thread = std::thread::Builder::new().name("pulsar-fuse".to_owned()).spawn(move || {
         let (greeting, unanswered) = begun.unzip();
@@ -92,14 +92,14 @@ fn start_replay(cx: &Arc<Context>, replay: Replay, requests: Vec<Unanswered>) ->
         return replay.run(&[], || false);
     }
     tracing::info!("a mount takes over {} waiting request(s)", requests.len());
-    let (door, stop) = (cx.door.clone(), cx.stop.clone());
-    door.begin_replay();
+    let (quiescer, stop) = (cx.quiescer.clone(), cx.stop.clone());
+    quiescer.begin_replay();
     let replaying = move || {
         // The session then finds its socket closed, and fails.
         if let Err(error) = replay.run(&requests, || *stop.borrow()) {
             tracing::warn!(%error, "cannot take over the waiting requests of a mount");
         }
-        door.end_replay();
+        quiescer.end_replay();
     };
     std::thread::Builder::new().name("pulsar-replay".to_owned()).spawn(replaying).map(drop)
 }

@@ -6,7 +6,7 @@
 //!   mount as a revocation.
 
 use super::Mounts;
-use crate::fence::{Lost, inodes};
+use crate::loss_guard::{Lost, inodes};
 use fs::{Call, Ino};
 use sld::{CommitMark, Mode, ObjectId, Upcalls};
 use std::any::Any;
@@ -22,7 +22,7 @@ impl Upcalls for Mounts {
     }
 
     fn reset(&self) {
-        self.fences().iter().for_each(|fence| fence.declared_dead());
+        self.loss_guards().iter().for_each(|loss_guard| loss_guard.declared_dead());
         self.each(|peer| peer.reset());
     }
 

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 const TEND: Duration = Duration::from_millis(500);
 
 pub(super) fn start(cx: &Arc<Context>, fs: &Arc<FileSystem>, mounts: &Arc<Mounts>) {
-    let (tending, sweeping) = (cx.fence.clone().tend(fs.shared_disk(), cx.stuck.clone()), sweep_names(Arc::downgrade(cx)));
+    let (tending, sweeping) = (cx.loss_guard.clone().tend(fs.shared_disk(), cx.stuck.clone()), sweep_names(Arc::downgrade(cx)));
     let mut stop = cx.stop.clone();
     cx.runtime.spawn(async move {
         tokio::select! {

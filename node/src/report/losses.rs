@@ -49,7 +49,8 @@ pub struct Loss {
     /// The first of these files. Only the node itself knows them.
     pub files: Vec<LostFile>,
     /// The programs whose calls the mounts refuse.
-    pub barred: Vec<BarredProgram>,
+    #[serde(rename = "barred")]
+    pub blocked: Vec<BlockedProgram>,
     /// Whether the files have lost locks, and no data. This is no cause of its own, because older daemons would take that for
     /// damage of the record.
     #[serde(default)]
@@ -82,7 +83,7 @@ pub struct LockHolder {
 /// Why a mount refuses calls of a program, the most lasting reason first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum BarReason {
+pub enum BlockReason {
     /// It could have seen data that a file has lost.
     SpoiledFile,
     /// It has lost a lock.
@@ -95,7 +96,7 @@ pub enum BarReason {
 
 /// A running process whose calls a mount refuses after a loss.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct BarredProgram {
+pub struct BlockedProgram {
     /// The process.
     pub pid: u32,
     /// Its process session.
@@ -107,7 +108,7 @@ pub struct BarredProgram {
     pub unit: Option<String>,
     /// Why the mount refuses its calls.
     #[serde(default)]
-    pub reason: BarReason,
+    pub reason: BlockReason,
     /// Whether the mount has already refused a call of its program.
     #[serde(default)]
     pub was_refused: bool,
@@ -116,7 +117,7 @@ pub struct BarredProgram {
 /// The mounts of a node, which bar programs after a loss.
 pub trait Bars: Send + Sync {
     /// The running programs that are barred from a file system. Must return at once.
-    fn barred(&self, fs: &str) -> Vec<BarredProgram>;
+    fn blocked(&self, fs: &str) -> Vec<BlockedProgram>;
 
     /// Lets all programs continue. Must return at once.
     fn lift(&self);
@@ -185,12 +186,12 @@ impl LostFile {
     }
 }
 
-impl fmt::Display for BarReason {
+impl fmt::Display for BlockReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            BarReason::SpoiledFile => "its file has lost data",
-            BarReason::LostLock => "it has lost a lock",
-            BarReason::UndoneChange => "its change was undone",
+            BlockReason::SpoiledFile => "its file has lost data",
+            BlockReason::LostLock => "it has lost a lock",
+            BlockReason::UndoneChange => "its change was undone",
         })
     }
 }
@@ -214,7 +215,7 @@ mod tests {
             "files": [{ "inode": 7, "generation": null, "path": "/a" }], "barred": [{ "pid": 2, "session": 3, "command": "sh" }],
         });
         let loss: Loss = serde_json::from_value(old).unwrap();
-        assert_eq!((loss.of_locks, loss.files[0].held_by(), loss.barred[0].reason), (false, None, BarReason::UndoneChange));
+        assert_eq!((loss.of_locks, loss.files[0].held_by(), loss.blocked[0].reason), (false, None, BlockReason::UndoneChange));
     }
 
     #[test]

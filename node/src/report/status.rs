@@ -7,7 +7,7 @@
 
 mod agreement;
 mod answers;
-mod barred;
+mod blocked;
 mod lists;
 mod lost;
 mod outside;
@@ -18,7 +18,7 @@ mod snapshots;
 pub mod stalls;
 
 pub use super::states::{CopyState, DiskState, ServiceState, Standing};
-pub use barred::BarStatus;
+pub use blocked::BarStatus;
 pub use services::{MemberStatus, PartitionStatus, ServiceKind, ServiceStatus};
 pub use snapshots::{ReplicaLag, SnapshotSummary};
 
@@ -69,7 +69,7 @@ pub struct Facts {
     /// The last loss of each node, unless it is acknowledged.
     pub losses: Vec<crate::report::losses::Loss>,
     /// The programs that the nodes' mounts refuse after a loss.
-    pub barred: Vec<BarStatus>,
+    pub blocked: Vec<BarStatus>,
     /// The locations that are out of space: node, location, error.
     pub no_space: Vec<(NodeId, String, String)>,
     /// The stalls of all nodes.
@@ -377,7 +377,8 @@ pub struct Status {
     pub drivers: Vec<super::volumes::DriverStatus>,
     /// The programs that the nodes' mounts refuse after a loss.
     #[serde(default)]
-    pub barred: Vec<BarStatus>,
+    #[serde(rename = "barred")]
+    pub blocked: Vec<BarStatus>,
     /// Copies being brought up to date.
     pub resync: Vec<Resync>,
     /// Bytes of all disks together.
@@ -485,7 +486,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
         services: Vec::new(),
         volumes: Vec::new(),
         drivers: Vec::new(),
-        barred: Vec::new(),
+        blocked: Vec::new(),
         resync: facts.resync.clone(),
         raw_bytes: 0,
         raw_free_bytes: 0,
@@ -514,7 +515,7 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
     problems(view, facts, &lost, &mut status.problems);
     agreement::describe(&mut status, view, facts);
     status.problems.extend(facts.losses.iter().map(lost::problem));
-    barred::report(&mut status, &facts.barred);
+    blocked::report(&mut status, &facts.blocked);
     stalls::report(&mut status, &facts.stalls);
     snapshots::add_problems(config, facts, &mut status.problems);
     reverted::add_problems(config, &mut status.problems);

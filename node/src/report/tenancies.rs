@@ -2,7 +2,7 @@
 
 pub use cluster::config::{Access, Standing};
 
-use super::losses::BarReason;
+use super::losses::BlockReason;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
@@ -102,7 +102,7 @@ pub struct BrokenProgram {
     /// The path of its control group, unless that is the root or the daemon's.
     pub control_group: Option<String>,
     /// Why the mount refuses its calls.
-    pub reason: BarReason,
+    pub reason: BlockReason,
     /// Whether the mount has already refused a call of its program.
     pub was_refused: bool,
 }

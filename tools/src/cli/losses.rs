@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use daemon::control::Request;
 use node::failure::Outcome;
 use node::report::answer::Answer;
-use node::report::losses::{BarredProgram, Cause, Loss};
+use node::report::losses::{BlockedProgram, Cause, Loss};
 use std::time::Duration;
 
 /// The daemon waits for its admission to the cluster, and for the other nodes.
@@ -65,7 +65,7 @@ pub(super) fn describe(loss: &Loss) -> String {
     lines.extend(
         (loss.cause == Cause::Accepted).then(|| "  files that have only returned to older contents are not listed".into()),
     );
-    for BarredProgram { pid, session, command, unit, reason, .. } in &loss.barred {
+    for BlockedProgram { pid, session, command, unit, reason, .. } in &loss.blocked {
         let unit = unit.as_ref().map_or_else(String::new, |unit| format!(" in {unit}"));
         lines.push(format!("  barred: process {pid} ({command}) of session {session}{unit}: {reason}"));
     }

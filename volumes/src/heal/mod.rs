@@ -16,7 +16,7 @@ pub(crate) mod containers;
 
 use crate::binds::{self, Client, Record, Turn, mounts};
 use crate::store::{in_use, own_prefix};
-use crate::{Barred, Bind, Broken, Context, Error, Kind, Result, Volumes, clock};
+use crate::{Bind, Blocked, Broken, Context, Error, Kind, Result, Volumes, clock};
 use containers::{Container, SUBPATHS};
 use linux::mounts::Mounted;
 use rustix::fs::statfs;
@@ -243,21 +243,21 @@ impl<'a> Round<'a> {
 
     fn kill_barred(&mut self) -> Result<()> {
         let (now, broken) = (clock::now(), self.broken);
-        let is_struck = |record: &&Record| broken.barred.iter().any(|(fs, _)| fs == record.bind.handle.fs());
+        let is_struck = |record: &&Record| broken.blocked.iter().any(|(fs, _)| fs == record.bind.handle.fs());
         // A restart does not help behind a fence.
         let is_fenced = |record: &Record| broken.fenced.iter().any(|(_, user)| *user == record.user);
         let struck = Vec::from_iter(self.records.iter().filter(is_struck).filter(|own| own.client != Client::Mount).cloned());
         for container in containers::find(&struck)? {
-            let is_meant = |barred: &Barred| match barred {
-                Barred::Process { pid, .. } => container.processes.contains(pid),
-                Barred::Group { path, age } => {
+            let is_meant = |blocked: &Blocked| match blocked {
+                Blocked::Process { pid, .. } => container.processes.contains(pid),
+                Blocked::Group { path, age } => {
                     containers::id_in(path) == Some(&container.id) && container.ran_at(now.saturating_sub(*age))
                 }
             };
-            let is_barred = |record: &&Record| {
-                container.uses(record) && broken.barred.iter().any(|(fs, own)| fs == record.bind.handle.fs() && is_meant(own))
+            let is_blocked = |record: &&Record| {
+                container.uses(record) && broken.blocked.iter().any(|(fs, own)| fs == record.bind.handle.fs() && is_meant(own))
             };
-            match struck.iter().find(is_barred).filter(|record| !is_fenced(record)) {
+            match struck.iter().find(is_blocked).filter(|record| !is_fenced(record)) {
                 Some(record) if self.may_restart(&container) => self.kill(&container, record, "it has lost data or a lock"),
                 Some(record) => self.complain(record, &Error::new(Kind::Failed, "they have lost data or a lock; restart them")),
                 None => {}

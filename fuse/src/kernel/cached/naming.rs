@@ -75,7 +75,7 @@ impl KernelCache {
         let records = places.map(|(directory, name)| names.remove(directory, name));
         for (source, target, place) in [(0, 1, to), (1, 0, from)] {
             let (Some(node), Some((record, is_suspect))) = (moved[source], records[source]) else { continue };
-            // A suspect is still right if no gate stands between the kernel and the truth.
+            // A suspect is still right if no name barrier stands between the kernel and the truth.
             let is_sure = is_calm == [true; 2] && !names.is_shut(from.0) && !names.is_shut(to.0);
             let is_right = record.target.node == node && is_sure;
             names.carry(place, record, is_right);

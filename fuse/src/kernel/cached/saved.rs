@@ -1,7 +1,7 @@
 //! The part of the record that the next daemon needs. It treats every inode as revoked.
 
 use super::{Inode, KernelCache};
-use crate::outlive::ledger::Known;
+use crate::outlive::mount_state::Known;
 use fs::Attributes;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
@@ -14,25 +14,29 @@ impl KernelCache {
         let mut all = Removed::new();
         for shard in &self.shards {
             all.extend(
-                shard.lock().inodes.iter().filter_map(|(node, inode)| Some((*node, **inode.rest.as_ref()?.remains.as_ref()?))),
+                shard
+                    .lock()
+                    .inodes
+                    .iter()
+                    .filter_map(|(node, inode)| Some((*node, **inode.rest.as_ref()?.last_attributes.as_ref()?))),
             );
         }
         all
     }
 
-    /// Keeps an inode's slot in the ledger up to date.
+    /// Keeps an inode's slot in the mount state up to date.
     pub(super) fn note(&self, node: u64, inode: &mut Inode) {
         let Inode { generation, lookups, is_file, .. } = *inode;
         let has_pages = inode.has_pages || inode.purging > 0;
-        self.ledger.know(&mut inode.slot, Known { node, generation, lookups, is_file, has_pages });
+        self.mount_state.know(&mut inode.slot, Known { node, generation, lookups, is_file, has_pages });
     }
 
-    /// Takes over the inodes and names in the ledger. `attributes` says whether the kernel may still have cached theirs.
+    /// Takes over the inodes and names in the mount state. `attributes` says whether the kernel may still have cached theirs.
     pub(crate) fn revive(&self, attributes: bool, removed: &Removed) {
-        for (slot, Known { node, generation, lookups, is_file, has_pages }) in self.ledger.known() {
+        for (slot, Known { node, generation, lookups, is_file, has_pages }) in self.mount_state.known() {
             let mut inode = Inode { generation, lookups, is_file, has_pages, slot: Some(slot), attributes, ..Inode::default() };
             if let Some(last) = removed.get(&node) {
-                inode.rest().remains = Some(Box::new(*last));
+                inode.rest().last_attributes = Some(Box::new(*last));
             }
             self.shard(node).lock().inodes.insert(node, Box::new(inode));
         }

@@ -117,7 +117,7 @@ async fn revoked_pages_are_purged_when_idle() {
     assert!(!cache.revoke(7).pages, "a purge is running");
 }
 
-/// A stamp has room for 497 days.
+/// A stamp has space for 497 days.
 #[tokio::test(start_paused = true)]
 async fn old_mounts_still_purge_pages() {
     let cache = KernelCache::new(Arc::default());

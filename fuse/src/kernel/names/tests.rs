@@ -9,8 +9,8 @@ fn file(node: u64) -> Target {
 }
 
 /// `a` and `b` lead to the files 1 and 2, and `gone` is missing.
-fn filled(now: Instant, ledger: Arc<Ledger>) -> Names {
-    let mut names = Names::new(ledger);
+fn filled(now: Instant, mount_state: Arc<MountState>) -> Names {
+    let mut names = Names::new(mount_state);
     names.tell(now, (HERE, b"a"), file(1), SHORT, false);
     names.tell(now, (HERE, b"b"), file(2), LIFETIME_MAX, false);
     names.tell(now, (HERE, b"gone"), Target::MISSING, SHORT, true);
@@ -42,11 +42,11 @@ fn a_check_covers_no_later_revocation() {
     let mut names = filled(now, Arc::default());
     names.revoke(now, HERE);
     let early = names.last();
-    let Gate::Unchecked(event) = names.gate(HERE, early) else { panic!("the gate is shut") };
+    let NameBarrier::Unchecked(event) = names.name_barrier(HERE, early) else { panic!("the gate is shut") };
     names.revoke(now, HERE);
     names.open(HERE, event, None);
-    assert!(matches!(names.gate(HERE, early), Gate::Open), "further changes do not starve a request");
-    assert!(matches!(names.gate(HERE, names.last()), Gate::Unchecked(_)));
+    assert!(matches!(names.name_barrier(HERE, early), NameBarrier::Open), "further changes do not starve a request");
+    assert!(matches!(names.name_barrier(HERE, names.last()), NameBarrier::Unchecked(_)));
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn shared_directories_admit_no_names() {
 }
 
 #[test]
-fn readers_shut_a_gate_during_changes() {
+fn readers_shut_a_barrier_during_changes() {
     let now = Instant::now();
     let mut names = filled(now, Arc::default());
     assert!(!names.share(now, HERE));
@@ -86,24 +86,24 @@ fn a_short_reply_shortens_no_record() {
 
 #[test]
 fn records_end_with_lifetime_or_inode() {
-    let (now, ledger) = (Instant::now(), Arc::new(Ledger::create().unwrap()));
-    let mut names = filled(now, ledger.clone());
+    let (now, mount_state) = (Instant::now(), Arc::new(MountState::create().unwrap()));
+    let mut names = filled(now, mount_state.clone());
     names.sweep(now + SHORT + LATE);
-    assert_eq!((ledger.names().len(), names.lead_to(1), names.lead_to(2)), (1, false, true));
+    assert_eq!((mount_state.names().len(), names.lead_to(1), names.lead_to(2)), (1, false, true));
     names.forget(2);
     names.sweep(now + SHORT + LATE);
-    assert!(names.directories.is_empty() && names.places.is_empty() && ledger.names().is_empty());
+    assert!(names.directories.is_empty() && names.places.is_empty() && mount_state.names().is_empty());
 }
 
 #[test]
 fn the_next_daemon_suspects_all_names() {
-    let (now, ledger) = (Instant::now(), Arc::new(Ledger::create().unwrap()));
+    let (now, mount_state) = (Instant::now(), Arc::new(MountState::create().unwrap()));
     let long = "n".repeat(255);
-    filled(now, ledger.clone()).tell(now, (HERE, long.as_bytes()), file(3), LIFETIME_MAX, false);
-    let mut next = Names::new(ledger.clone());
+    filled(now, mount_state.clone()).tell(now, (HERE, long.as_bytes()), file(3), LIFETIME_MAX, false);
+    let mut next = Names::new(mount_state.clone());
     next.revive(now, |_| Some(1));
     assert!(next.is_shut(HERE));
     assert_eq!(suspects(&next, now), ["a", "b", "gone", &long]);
     assert!(suspects(&next, now + LIFETIME_MAX + LATE).is_empty());
-    assert_eq!((next.get(HERE, b"b").map(|record| record.target), ledger.names().len()), (Some(file(2)), 4));
+    assert_eq!((next.get(HERE, b"b").map(|record| record.target), mount_state.names().len()), (Some(file(2)), 4));
 }

@@ -64,7 +64,7 @@ impl Ahead {
         Ok(parts)
     }
 
-    /// Starts to fetch a piece of a file of this size, if there is room.
+    /// Starts to fetch a piece of a file of this size, if there is space.
     fn begin(self: &Arc<Self>, site: &Site, index: u64, size: u64) {
         let (key, offset, mut pieces) = ((site.number, site.ino, index), index * PIECE_BYTES, self.pieces.lock());
         if pieces.len() >= PIECES_MAX || pieces.contains_key(&key) {

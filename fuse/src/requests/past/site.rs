@@ -128,7 +128,7 @@ impl Context {
         Shown { attributes, lifetime: Duration::ZERO, generation: Generation(snapshot.0.into()) }
     }
 
-    /// Remembers an inode's generation until the kernel forgets the inode. The ledger passes it to the next daemon.
+    /// Remembers an inode's generation until the kernel forgets the inode. The mount state passes it to the next daemon.
     pub(super) fn count_lookup(&self, start: Moment, shown: &Shown) {
         if self.pinned.is_none() {
             let answer = Answer { generation: shown.generation.0, looked_up: true, ..Answer::default() };

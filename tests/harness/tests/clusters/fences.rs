@@ -106,9 +106,9 @@ fn a_crash_bars_the_sessions_it_undoes() {
         status["barred"][0]["pid"] == careless.0.id()
             && status["writes_accepted"]["text"].as_str().is_some_and(|text| text.starts_with("not from 1 barred program(s): sh"))
     });
-    let barred = pulsar(&cluster, 2, &["losses"]);
-    assert!(barred.contains(&format!("process {} (sh)", careless.0.id())), "{barred}");
-    assert_eq!(barred.matches("barred").count(), 1, "{barred}");
+    let blocked = pulsar(&cluster, 2, &["losses"]);
+    assert!(blocked.contains(&format!("process {} (sh)", careless.0.id())), "{blocked}");
+    assert_eq!(blocked.matches("barred").count(), 1, "{blocked}");
     pulsar(&cluster, 1, &["losses", "ack"]);
     assert_eq!(cluster.status(3).expect("a status")["barred"], serde_json::json!([]));
     assert_eq!(careless.run("mkdir x"), Ok(()));

@@ -68,9 +68,9 @@ fn only_a_taken_volume_gets_a_fence() {
     cluster.verb("resume", &[2]);
     assert!(is_fenced());
     // A busy machine may have written the change in time.
-    let is_barred = |report: &Value| size != "0\n" || report["programs"][0]["pid"] == writer.id();
+    let is_blocked = |report: &Value| size != "0\n" || report["programs"][0]["pid"] == writer.id();
     let mut reports = reports.take(20).map(|mut report| report["broken"].take());
-    assert!(reports.any(|report| report["tenancies"][0][1]["standing"] == "lost" && is_barred(&report)));
+    assert!(reports.any(|report| report["tenancies"][0][1]["standing"] == "lost" && is_blocked(&report)));
     writer.wait().expect("it ends with its input");
     sh(&far, "setsid -w sh -c 'sync spared/log; touch spared/new'");
     assert_eq!([sh(&near, "stat -c %s taken/log"), sh(&near, "cat spared/log")], [size, "kept".into()]);

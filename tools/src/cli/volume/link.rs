@@ -7,7 +7,7 @@ use linux::Device;
 use linux::mounts::{self, Mounted};
 use node::failure::Cause;
 use node::report::answer::Answer;
-use node::report::losses::BarReason;
+use node::report::losses::BlockReason;
 use node::report::quotas::{NewLimit, QuotaOrder, Subject};
 use node::report::size::Size;
 use node::report::snapshots::SnapshotOrder;
@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 use volumes::{
-    Access, Barred, Broken, Context, Daemon, Error, Grant, Kind, PartReport, Report, Result, Snapshot, Tenancy, Usage,
+    Access, Blocked, Broken, Context, Daemon, Error, Grant, Kind, PartReport, Report, Result, Snapshot, Tenancy, Usage,
 };
 
 /// How often a request waits for a daemon that is starting, and for how long each time.
@@ -213,13 +213,13 @@ impl Daemon for Link {
     fn broken(&self) -> Result<Broken> {
         let state = self.state()?;
         let processes = state.programs.into_iter().map(|program| {
-            (program.fs, Barred::Process { pid: program.pid, has_only_lost_lock: program.reason == BarReason::LostLock })
+            (program.fs, Blocked::Process { pid: program.pid, has_only_lost_lock: program.reason == BlockReason::LostLock })
         });
         let groups = state.refused_groups.into_iter();
-        let groups =
-            groups.map(|group| (group.fs, Barred::Group { path: group.control_group, age: Duration::from_millis(group.age_ms) }));
+        let groups = groups
+            .map(|group| (group.fs, Blocked::Group { path: group.control_group, age: Duration::from_millis(group.age_ms) }));
         Ok(Broken {
-            barred: processes.chain(groups).collect(),
+            blocked: processes.chain(groups).collect(),
             fenced: state.tenancies.into_iter().map(|(fs, tenancy)| (fs, tenancy.user)).collect(),
             live: state.mounts.into_iter().filter_map(|mount| Some((mount.fs, Device::parse(&mount.device)?))).collect(),
             is_restoring: state.is_restoring,

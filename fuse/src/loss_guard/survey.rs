@@ -1,8 +1,8 @@
 //! Compares the table of losses with the processes that run.
 
 use super::losses::Subject;
-use super::{BarredProgram, Fence};
-use crate::caller::{Census, Elder, Fate, LOOK_MAX, Program, Thread, Ticks};
+use super::{BlockedProgram, LossGuard};
+use crate::caller::{Census, Fate, LOOK_MAX, OldestProcess, Program, Thread, Ticks};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,19 +11,19 @@ use std::time::Duration;
 const RELEASE_TIME: Duration = Duration::from_millis(10);
 
 /// The processes that the last survey has found.
-pub(super) type Elders = BTreeMap<Program, Elder>;
+pub(super) type Elders = BTreeMap<Program, OldestProcess>;
 
-impl Fence {
+impl LossGuard {
     /// Call this before a refusal, because its reason may just have ended.
     pub(super) async fn look(self: &Arc<Self>) {
         tokio::time::sleep(RELEASE_TIME).await;
         let _ = tokio::time::timeout(LOOK_MAX, self.survey()).await;
     }
 
-    /// Ends the bars whose time is over, and forgets the programs that have ended.
+    /// Ends the blocks whose time is over, and forgets the programs that have ended.
     pub(super) async fn survey(self: &Arc<Self>) {
-        let (fence, mut elders) = (self.clone(), self.elders.clone().lock_owned().await);
-        let _ = tokio::task::spawn_blocking(move || fence.survey_at(Ticks::now(), &mut elders)).await;
+        let (loss_guard, mut elders) = (self.clone(), self.elders.clone().lock_owned().await);
+        let _ = tokio::task::spawn_blocking(move || loss_guard.survey_at(Ticks::now(), &mut elders)).await;
     }
 
     /// Can wait for the mount.
@@ -39,10 +39,12 @@ impl Fence {
             let started = match subject {
                 Subject::Process(process) => Thread(process).started(),
                 Subject::Program(program) => {
-                    let elder = known.get(&program).copied().filter(|elder| elder.is_still_in(program));
-                    let elder = elder.or_else(|| census.elder(program)).or_else(|| second.elder(program));
-                    elders.extend(elder.map(|elder| (program, elder)));
-                    elder.map(|elder| elder.since)
+                    let oldest_process =
+                        known.get(&program).copied().filter(|oldest_process| oldest_process.is_still_in(program));
+                    let oldest_process =
+                        oldest_process.or_else(|| census.oldest_process(program)).or_else(|| second.oldest_process(program));
+                    elders.extend(oldest_process.map(|oldest_process| (program, oldest_process)));
+                    oldest_process.map(|oldest_process| oldest_process.since)
                 }
             };
             since.insert(subject, started);
@@ -60,7 +62,7 @@ impl Fence {
     }
 
     /// The processes whose calls the mount would refuse.
-    pub(crate) fn barred(&self) -> Vec<BarredProgram> {
+    pub(crate) fn blocked(&self) -> Vec<BlockedProgram> {
         let (subjects, mut census, mut all) = (self.losses().subjects(), Census::default(), Vec::new());
         for ((subject, reason), (ino, was_refused)) in subjects {
             let members = match subject {
@@ -69,7 +71,7 @@ impl Fence {
             };
             all.extend(members.into_iter().filter(|process| process.fate() != Fate::Gone).filter_map(|process| {
                 let (session, name, control_group) = (process.session()?.0, process.program()?, process.control_group());
-                Some(BarredProgram { session, pid: process.0, name, control_group, reason, ino, was_refused })
+                Some(BlockedProgram { session, pid: process.0, name, control_group, reason, ino, was_refused })
             }));
         }
         all

@@ -6,12 +6,12 @@
 //! Invariants:
 //! - A process stays until it is gone, or until the handle of its mapping is released.
 //! - A file has at most `PER_FILE_MAX` entries.
-//! - The ledger mirrors the table.
+//! - The mount state mirrors the table.
 //!
 //! Excludes: processes that touch only pages that others have read in.
 
 use crate::caller::Thread;
-use crate::outlive::ledger::{Fact, Ledger, Mirrored};
+use crate::outlive::mount_state::{Fact, Mirrored, MountState};
 use lru::LruCache;
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -47,13 +47,13 @@ pub(super) struct Mappers {
     pub(super) verdicts: BTreeMap<u64, (u64, bool)>,
     /// Handles and threads.
     seen: LruCache<(u64, u32), ()>,
-    ledger: Arc<Ledger>,
+    mount_state: Arc<MountState>,
 }
 
 impl Mappers {
-    pub(super) fn new(ledger: Arc<Ledger>) -> Mappers {
-        let stamps = Mirrored::new(&ledger, |node, changed| Fact::Stamp { node, changed });
-        Mappers { all: BTreeMap::new(), stamps, verdicts: BTreeMap::new(), seen: LruCache::new(THREADS_MAX), ledger }
+    pub(super) fn new(mount_state: Arc<MountState>) -> Mappers {
+        let stamps = Mirrored::new(&mount_state, |node, changed| Fact::Stamp { node, changed });
+        Mappers { all: BTreeMap::new(), stamps, verdicts: BTreeMap::new(), seen: LruCache::new(THREADS_MAX), mount_state }
     }
 
     /// Whether a thread reads pages through a handle for the first time.
@@ -64,13 +64,13 @@ impl Mappers {
     pub(super) fn add(&mut self, mapper: Mapper, deaths: u64) {
         if self.of(mapper.node).count() < PER_FILE_MAX {
             self.all.entry(mapper).or_insert(deaths);
-            self.ledger.note(mapper.fact());
+            self.mount_state.note(mapper.fact());
         }
     }
 
     pub(super) fn remove(&mut self, mapper: Mapper) {
         self.all.remove(&mapper);
-        self.ledger.erase(mapper.fact());
+        self.mount_state.erase(mapper.fact());
         if self.of(mapper.node).next().is_none() {
             self.stamps.remove(&mapper.node);
             self.verdicts.remove(&mapper.node);
@@ -99,13 +99,13 @@ mod tests {
 
     #[test]
     fn mappers_end_with_their_handle() {
-        let ledger = Arc::new(Ledger::create().unwrap());
-        let mut mappers = Mappers::new(ledger.clone());
+        let mount_state = Arc::new(MountState::create().unwrap());
+        let mut mappers = Mappers::new(mount_state.clone());
         let other = Mapper { node: 8, handle: 1, process: 1 };
         (0..2 * PER_FILE_MAX as u32).for_each(|process| mappers.add(Mapper { node: 7, handle: 2, process }, 0));
         [3, 4].into_iter().for_each(|deaths| mappers.add(other, deaths));
         assert_eq!((mappers.of(7).count(), mappers.of(8).collect()), (PER_FILE_MAX, vec![(other, 3)]));
         mappers.released(7, 2);
-        assert_eq!((mappers.all(), ledger.facts()), (vec![other], vec![other.fact()]));
+        assert_eq!((mappers.all(), mount_state.facts()), (vec![other], vec![other.fact()]));
     }
 }

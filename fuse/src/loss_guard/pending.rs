@@ -4,11 +4,11 @@
 //!
 //! Invariants:
 //! - A call stays until it is durable. Later calls by others do not keep it.
-//! - The ledgers of all mounts have the facts of all calls. So a crash and a cut-off give `Losses::add` the same facts.
+//! - The mount states of all mounts have the facts of all calls. So a crash and a cut-off give `Losses::add` the same facts.
 //! - New calls wait while the table is full.
 
 use crate::caller::{Program, SessionId};
-use crate::outlive::ledger::{Fact, Ledger, Seen};
+use crate::outlive::mount_state::{Fact, MountState, Seen};
 use foldhash::HashMap;
 use fs::Ino;
 use sld::CommitMark;
@@ -34,7 +34,7 @@ impl Change {
     fn facts(&self) -> impl Iterator<Item = Fact> {
         let unsaved = self.others.iter().chain([&self.ino]).map(|ino| Fact::Unsaved { ino: ino.0 });
         let author = self.author.map(|session| Fact::Author { ino: self.ino.0, session: session.0, at: u64::MAX });
-        // A crash between two facts must not leave a bar without a loss.
+        // A crash between two facts must not leave a block without a loss.
         unsaved.chain(author).chain(self.seen.map(Fact::Seen))
     }
 }
@@ -46,15 +46,15 @@ pub(crate) struct Pending {
     by_others: BTreeSet<(Ino, Change)>,
     /// How many changes have each fact.
     facts: HashMap<Fact, u32>,
-    /// The ledger of a mount that is gone stays until its changes are durable.
-    ledgers: Vec<Weak<Ledger>>,
+    /// The mount state of a mount that is gone stays until its changes are durable.
+    mount_states: Vec<Weak<MountState>>,
 }
 
 impl Pending {
-    pub(super) fn add_ledger(&mut self, ledger: &Arc<Ledger>) {
-        self.ledgers.retain(|ledger| ledger.strong_count() > 0);
-        self.ledgers.push(Arc::downgrade(ledger));
-        self.facts.keys().for_each(|fact| ledger.note(*fact));
+    pub(super) fn add_mount_state(&mut self, mount_state: &Arc<MountState>) {
+        self.mount_states.retain(|mount_state| mount_state.strong_count() > 0);
+        self.mount_states.push(Arc::downgrade(mount_state));
+        self.facts.keys().for_each(|fact| mount_state.note(*fact));
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -71,7 +71,7 @@ impl Pending {
             let count = self.facts.entry(fact).or_default();
             *count += 1;
             if *count == 1 {
-                self.ledgers.iter().filter_map(Weak::upgrade).for_each(|ledger| ledger.note(fact));
+                self.mount_states.iter().filter_map(Weak::upgrade).for_each(|mount_state| mount_state.note(fact));
             }
         }
         self.by_others.extend(change.others.iter().map(|other| (*other, change.clone())));
@@ -94,7 +94,7 @@ impl Pending {
             *count -= 1;
             if *count == 0 {
                 self.facts.remove(&fact);
-                self.ledgers.iter().filter_map(Weak::upgrade).for_each(|ledger| ledger.erase(fact));
+                self.mount_states.iter().filter_map(Weak::upgrade).for_each(|mount_state| mount_state.erase(fact));
             }
         }
     }
@@ -139,18 +139,18 @@ mod tests {
 
     const DIR: Ino = Ino(5);
 
-    fn pending() -> (Pending, Arc<Ledger>) {
-        let (mut pending, ledger) = (Pending::default(), Arc::new(Ledger::create().unwrap()));
-        pending.add_ledger(&ledger);
-        (pending, ledger)
+    fn pending() -> (Pending, Arc<MountState>) {
+        let (mut pending, mount_state) = (Pending::default(), Arc::new(MountState::create().unwrap()));
+        pending.add_mount_state(&mount_state);
+        (pending, mount_state)
     }
 
     fn change(session: u32, others: &[u64]) -> Change {
         Change { ino: DIR, others: others.iter().copied().map(Ino).collect(), author: Some(SessionId(session)), seen: None }
     }
 
-    fn authors(ledger: &Ledger) -> BTreeSet<u32> {
-        ledger
+    fn authors(mount_state: &MountState) -> BTreeSet<u32> {
+        mount_state
             .facts()
             .into_iter()
             .filter_map(|fact| if let Fact::Author { session, .. } = fact { Some(session) } else { None })
@@ -159,47 +159,47 @@ mod tests {
 
     #[test]
     fn a_busy_neighbour_keeps_no_session() {
-        let (mut pending, ledger) = pending();
+        let (mut pending, mount_state) = pending();
         pending.add(change(1, &[]), CommitMark(10));
         (11..20).for_each(|mark| pending.add(change(2, &[]), CommitMark(mark)));
         pending.saved(DIR, CommitMark(9));
-        assert_eq!((authors(&ledger), pending.changes.len(), pending.inodes()), ([1, 2].into(), 2, vec![DIR]));
+        assert_eq!((authors(&mount_state), pending.changes.len(), pending.inodes()), ([1, 2].into(), 2, vec![DIR]));
         pending.saved(DIR, CommitMark(18));
-        assert_eq!(authors(&ledger), [2].into());
+        assert_eq!(authors(&mount_state), [2].into());
         pending.saved(DIR, CommitMark(19));
-        assert!(ledger.facts().is_empty() && pending.facts.is_empty());
+        assert!(mount_state.facts().is_empty() && pending.facts.is_empty());
     }
 
     #[test]
     fn an_fsync_confirms_only_its_own_name() {
-        let (mut pending, ledger) = pending();
+        let (mut pending, mount_state) = pending();
         pending.add(change(1, &[7]), CommitMark(10));
         pending.add(change(1, &[8]), CommitMark(11));
         pending.synced(Ino(7), CommitMark(11));
         pending.synced(Ino(8), CommitMark(10));
         pending.saved(Ino(8), CommitMark::ALL);
-        assert_eq!(Vec::from_iter(ledger.unsaved().into_keys()), [5, 8], "the second name came after its fsync began");
+        assert_eq!(Vec::from_iter(mount_state.unsaved().into_keys()), [5, 8], "the second name came after its fsync began");
         pending.synced(Ino(8), CommitMark(11));
-        assert_eq!(ledger.facts(), []);
+        assert_eq!(mount_state.facts(), []);
         // A removal, and then a new name.
         pending.add(change(1, &[7]), CommitMark(12));
         pending.add(change(1, &[9]), CommitMark(13));
         pending.synced(Ino(9), CommitMark(13));
-        assert_eq!(authors(&ledger), [1].into());
+        assert_eq!(authors(&mount_state), [1].into());
         pending.synced(DIR, CommitMark(13));
-        assert!(ledger.facts().is_empty() && pending.by_others.is_empty());
+        assert!(mount_state.facts().is_empty() && pending.by_others.is_empty());
     }
 
     #[test]
     fn only_readers_of_unsaved_data_count() {
-        let (mut pending, ledger) = pending();
+        let (mut pending, mount_state) = pending();
         let seen = |program| Seen { ino: DIR, generation: 1, program: Program(program), is_replaced: false };
         pending.read(DIR, Program(1));
         pending.add(Change { seen: Some(seen(2)), ..change(2, &[]) }, CommitMark(10));
         pending.read(DIR, Program(3));
-        assert_eq!([1, 2, 3].map(|program| ledger.facts().contains(&Fact::Seen(seen(program)))), [false, true, true]);
+        assert_eq!([1, 2, 3].map(|program| mount_state.facts().contains(&Fact::Seen(seen(program)))), [false, true, true]);
         pending.saved(DIR, CommitMark(10));
-        assert_eq!(ledger.facts(), []);
+        assert_eq!(mount_state.facts(), []);
     }
 
     #[test]

@@ -1,8 +1,8 @@
-//! The door that all work of a mount passes. It shuts before another process takes the mount over.
+//! The quiescer that all work of a mount passes. It shuts before another process takes the mount over.
 //!
 //! Invariants:
-//! - While the door is shut, no request is half done, and no thread of this process waits for the mount in the kernel.
-//! - The door knows each request that waits outside. It forgets the request before the reply.
+//! - While the quiescer is shut, no request is half done, and no thread of this process waits for the mount in the kernel.
+//! - The quiescer knows each request that waits outside. It forgets the request before the reply.
 
 use super::readers::Readers;
 use crate::kernel::unanswered::Unanswered;
@@ -26,7 +26,7 @@ const SHUT: u64 = 1 << 63;
 const POLL: Duration = Duration::from_millis(2);
 
 #[derive(Debug, Default)]
-pub(crate) struct Door {
+pub(crate) struct Quiescer {
     /// The flags, and the number of passes.
     state: AtomicU64,
     opened: Notify,
@@ -34,13 +34,13 @@ pub(crate) struct Door {
     unanswered: Mutex<HashMap<RequestId, Unanswered>>,
     /// The number of the other requests outside.
     others: AtomicUsize,
-    /// Whether a restart tries to shut the door, or has shut it. Work that can wait must not begin then.
+    /// Whether a restart tries to shut the quiescer, or has shut it. Work that can wait must not begin then.
     pub(crate) is_wanted_shut: AtomicBool,
     pub(crate) readers: Arc<Readers>,
 }
 
-/// Keeps the door from shutting.
-pub(crate) struct Pass<'a>(&'a Door);
+/// Keeps the quiescer from shutting.
+pub(crate) struct Pass<'a>(&'a Quiescer);
 
 impl Drop for Pass<'_> {
     fn drop(&mut self) {
@@ -49,7 +49,7 @@ impl Drop for Pass<'_> {
 }
 
 /// Stands for a pass whose holder waits outside.
-struct Outside<'a>(&'a Door);
+struct Outside<'a>(&'a Quiescer);
 
 impl Drop for Outside<'_> {
     fn drop(&mut self) {
@@ -57,8 +57,8 @@ impl Drop for Outside<'_> {
     }
 }
 
-/// The door's record of a request outside.
-struct Listed<'a>(&'a Door, Option<RequestId>);
+/// The quiescer's record of a request outside.
+struct Listed<'a>(&'a Quiescer, Option<RequestId>);
 
 impl Drop for Listed<'_> {
     fn drop(&mut self) {
@@ -69,7 +69,7 @@ impl Drop for Listed<'_> {
     }
 }
 
-impl Door {
+impl Quiescer {
     fn list(&self, request: Option<&Unanswered>) -> Listed<'_> {
         match request {
             Some(request) => _ = self.unanswered.lock().insert(request.id(), *request),
@@ -79,7 +79,7 @@ impl Door {
     }
 
     /// All requests that this process has read and not answered, oldest first. `None` if only the kernel could repeat them. The
-    /// door must be shut.
+    /// quiescer must be shut.
     pub(crate) fn unanswered(&self) -> Option<Vec<Unanswered>> {
         (self.readers.all_rest() && self.others.load(SeqCst) == 0).then(|| {
             let mut all = Vec::from_iter(self.unanswered.lock().values().copied());
@@ -118,7 +118,7 @@ impl Door {
         }
     }
 
-    /// Lets the door shut during a wait that has no limit. The caller must have a pass.
+    /// Lets the quiescer shut during a wait that has no limit. The caller must have a pass.
     pub(crate) async fn wait_outside<T>(&self, request: &Unanswered, wait: impl Future<Output = T>) -> T {
         let _listed = self.list(Some(request));
         self.state.fetch_sub(1, SeqCst);
@@ -129,8 +129,9 @@ impl Door {
         result
     }
 
-    /// Tries to shut the door so that [`Door::unanswered`] has a result. An attempt fails if the running requests need further
-    /// ones. `wake` starts a waker for the readers, whose failure ends all attempts. A caller that stops waiting must open the door.
+    /// Tries to shut the quiescer so that [`Quiescer::unanswered`] has a result. An attempt fails if the running requests need
+    /// further ones. `wake` starts a waker for the readers, whose failure ends all attempts. A caller that stops waiting must
+    /// open the quiescer.
     pub(crate) async fn shut_unread(&self, attempts: usize, wake: impl Fn() -> io::Result<JoinHandle<io::Result<()>>>) -> bool {
         for polls in [20, 40, 80, 160, 320, 640, 1280].into_iter().cycle().take(attempts) {
             // A request for attributes needs probes if another node has changed its file. Beside a busy writer, one of them would
@@ -162,7 +163,7 @@ impl Door {
         false
     }
 
-    /// Returns when the door is shut. A caller that stops waiting must open it.
+    /// Returns when the quiescer is shut. A caller that stops waiting must open it.
     pub(crate) async fn shut(&self) {
         for polls in (20..).step_by(20) {
             self.state.fetch_or(CLOSING, SeqCst);
@@ -184,7 +185,7 @@ impl Door {
         self.readers.resume();
     }
 
-    /// From now until [`Door::end_replay`], requests wait and the door cannot shut.
+    /// From now until [`Quiescer::end_replay`], requests wait and the quiescer cannot shut.
     pub(crate) fn begin_replay(&self) {
         self.state.fetch_or(REPLAYING, SeqCst);
     }
@@ -205,71 +206,72 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn resting_readers_leave_requests_in_the_queue() {
-        let (door, (kernel, queue)) = (Arc::new(Door::default()), std::sync::mpsc::channel());
-        door.readers.set_count(1);
+        let (quiescer, (kernel, queue)) = (Arc::new(Quiescer::default()), std::sync::mpsc::channel());
+        quiescer.readers.set_count(1);
         let reader = std::thread::spawn({
-            let door = door.clone();
+            let quiescer = quiescer.clone();
             move || {
                 queue.iter().all(|()| {
-                    let has_passed = door.try_enter(CLOSING, || false).is_some();
-                    door.readers.rest_if_asked();
+                    let has_passed = quiescer.try_enter(CLOSING, || false).is_some();
+                    quiescer.readers.rest_if_asked();
                     has_passed
                 })
             }
         });
         let wake = || {
             kernel.send(()).unwrap();
-            while !door.readers.all_rest() {
+            while !quiescer.readers.all_rest() {
                 std::thread::yield_now();
             }
             Ok(std::thread::spawn(|| Ok(())))
         };
-        let pass = door.enter(None, || false).await;
-        assert!(!door.shut_unread(5, wake).await, "a request is running");
+        let pass = quiescer.enter(None, || false).await;
+        assert!(!quiescer.shut_unread(5, wake).await, "a request is running");
         drop(pass);
-        assert!(door.shut_unread(5, wake).await);
+        assert!(quiescer.shut_unread(5, wake).await);
         kernel.send(()).unwrap();
         std::thread::sleep(Duration::from_millis(20));
-        door.open();
+        quiescer.open();
         drop(kernel);
         assert!(reader.join().unwrap(), "no request has met the shut door");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_door_shuts_only_between_requests() {
-        let (door, request) = (Door::default(), Unanswered::nothing());
-        let _pass = door.enter(None, || false).await;
-        assert!(!ends(door.shut()).await);
-        let mut waiting = Box::pin(door.wait_outside(&request, door.shut()));
-        assert!(!ends(&mut waiting).await && !ends(door.enter(None, || true)).await);
-        door.open();
+    async fn the_quiescer_shuts_only_between_requests() {
+        let (quiescer, request) = (Quiescer::default(), Unanswered::nothing());
+        let _pass = quiescer.enter(None, || false).await;
+        assert!(!ends(quiescer.shut()).await);
+        let mut waiting = Box::pin(quiescer.wait_outside(&request, quiescer.shut()));
+        assert!(!ends(&mut waiting).await && !ends(quiescer.enter(None, || true)).await);
+        quiescer.open();
         assert!(ends(waiting).await);
-        assert_eq!(door.state.load(SeqCst), 1);
+        assert_eq!(quiescer.state.load(SeqCst), 1);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_door_lists_all_requests_or_none() {
-        let (door, request) = (Door::default(), Unanswered::nothing());
-        door.shut().await;
-        let (mut copied, mut other) = (Box::pin(door.enter(Some(&request), || false)), Box::pin(door.enter(None, || false)));
+    async fn the_quiescer_lists_all_requests_or_none() {
+        let (quiescer, request) = (Quiescer::default(), Unanswered::nothing());
+        quiescer.shut().await;
+        let (mut copied, mut other) =
+            (Box::pin(quiescer.enter(Some(&request), || false)), Box::pin(quiescer.enter(None, || false)));
         assert!(!ends(&mut copied).await);
-        assert_eq!(door.unanswered(), Some(vec![request]));
-        assert!(!ends(&mut other).await && door.unanswered().is_none());
-        door.open();
+        assert_eq!(quiescer.unanswered(), Some(vec![request]));
+        assert!(!ends(&mut other).await && quiescer.unanswered().is_none());
+        quiescer.open();
         assert!(ends(copied).await && ends(other).await);
-        assert_eq!(door.unanswered(), Some(Vec::new()));
-        door.readers.set_count(1);
-        assert_eq!(door.unanswered(), None, "a reader may take another request");
+        assert_eq!(quiescer.unanswered(), Some(Vec::new()));
+        quiescer.readers.set_count(1);
+        assert_eq!(quiescer.unanswered(), None, "a reader may take another request");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_replay_outlasts_a_failed_restart() {
-        let door = Door::default();
-        door.begin_replay();
-        assert!(!ends(door.shut()).await && !door.shut_unread(1, || Ok(std::thread::spawn(|| Ok(())))).await);
-        let mut waiting = Box::pin(door.enter(None, || false));
+        let quiescer = Quiescer::default();
+        quiescer.begin_replay();
+        assert!(!ends(quiescer.shut()).await && !quiescer.shut_unread(1, || Ok(std::thread::spawn(|| Ok(())))).await);
+        let mut waiting = Box::pin(quiescer.enter(None, || false));
         assert!(!ends(&mut waiting).await);
-        door.end_replay();
+        quiescer.end_replay();
         assert!(ends(waiting).await);
     }
 }

@@ -6,21 +6,21 @@
 //! | | its *witnesses*, when they open it for reading: the programs that have written or could have read the lost data | they end, or the file is emptied |
 //! | | all others that open it for reading, because they could share memory with a witness | the handles that could also write are closed |
 //! | a lock | all handles of the file, and each change by the lock's program | the handle is closed |
-//! | any finished call | each change by its session | `BAR_TIME` after the first refusal |
+//! | any finished call | each change by its session | `BLOCKED_TIME` after the first refusal |
 //! | | each process of that session that lived at the loss | its first error |
 //! | any change of an inode | the next `fsync`, and that of each handle that could write | it has got the error, or the service that lost the contents has started afresh |
 //!
 //! Invariants:
 //! - Only an acknowledgement ends a refusal earlier. It leaves the handles spoiled, and the reports of `fsync` due.
-//! - The ledger mirrors the table, except for the refusals so far. So a new daemon gives a session its `BAR_TIME` again.
+//! - The mount state mirrors the table, except for the refusals so far. So a new daemon gives a session its `BLOCKED_TIME` again.
 //! - Open handles and running processes limit the entries. The disk limits the reports, and `WITNESSES_MAX` the witnesses.
 //!
 //! Excludes: the clock and `/proc`. The caller passes in what they say.
 
-use super::BarReason;
+use super::BlockReason;
 use super::groups::RefusedGroups;
 use crate::caller::{Actor, Program, SessionId, Ticks};
-use crate::outlive::ledger::{Fact, Ledger, Mirrored, Report, Seen};
+use crate::outlive::mount_state::{Fact, Mirrored, MountState, Report, Seen};
 use crate::requests::handles;
 use foldhash::HashMap;
 use fs::Ino;
@@ -29,7 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A script that checks its calls stops within this time, and a server that ignores errors continues after it.
-pub(super) const BAR_TIME: Ticks = Ticks(1000);
+pub(super) const BLOCKED_TIME: Ticks = Ticks(1000);
 /// Above this many pairs of file and witness, a further witness can open no file for reading.
 const WITNESSES_MAX: usize = 1 << 17;
 /// Stands for all files, or for one that nobody knows.
@@ -56,10 +56,10 @@ pub(crate) struct Losses {
     sessions: Mirrored<SessionId, (Ticks, Ino)>,
     /// When each of these sessions got its first error, and which of its processes have got one.
     errors: BTreeMap<SessionId, (Ticks, BTreeSet<u32>)>,
-    /// The processes that have got no error while their session was barred.
+    /// The processes that have got no error while their session was blocked.
     processes: Mirrored<u32, (Ticks, Ino)>,
     /// The programs whose lost locks or spoiled files have refused a call.
-    refused: BTreeSet<(BarReason, Program)>,
+    refused: BTreeSet<(BlockReason, Program)>,
     pub(crate) groups: RefusedGroups,
     /// The services whose witnesses of a file have all ended, while the file's report is due.
     afresh: BTreeSet<(Ino, Program)>,
@@ -69,26 +69,31 @@ pub(crate) struct Losses {
     pub(crate) owed: Mirrored<u64, ()>,
     /// Whether an administrator has acknowledged all losses so far.
     pub(crate) are_acknowledged: bool,
-    ledger: Arc<Ledger>,
+    mount_state: Arc<MountState>,
 }
 
 impl Losses {
-    pub(super) fn new(ledger: &Arc<Ledger>) -> Losses {
+    pub(super) fn new(mount_state: &Arc<MountState>) -> Losses {
         Losses {
             open: HashMap::default(),
-            spoiled: Mirrored::new(ledger, |(ino, handle), is_shared| Fact::Spoiled { node: ino.0, handle, is_shared }),
-            witnesses: Mirrored::new(ledger, |(ino, program), (at, generation)| Fact::Witness { ino, generation, program, at }),
-            locks: Mirrored::new(ledger, |(program, handle), ino| Fact::LostLock { ino, handle, program }),
-            sessions: Mirrored::new(ledger, |session, (at, ino)| Fact::Barred { session: session.0, at: at.0, ino }),
+            spoiled: Mirrored::new(mount_state, |(ino, handle), is_shared| Fact::Spoiled { node: ino.0, handle, is_shared }),
+            witnesses: Mirrored::new(mount_state, |(ino, program), (at, generation)| Fact::Witness {
+                ino,
+                generation,
+                program,
+                at,
+            }),
+            locks: Mirrored::new(mount_state, |(program, handle), ino| Fact::LostLock { ino, handle, program }),
+            sessions: Mirrored::new(mount_state, |session, (at, ino)| Fact::Blocked { session: session.0, at: at.0, ino }),
             errors: BTreeMap::new(),
-            processes: Mirrored::new(ledger, |process, (at, ino)| Fact::Untold { process, at, ino }),
+            processes: Mirrored::new(mount_state, |process, (at, ino)| Fact::Untold { process, at, ino }),
             refused: BTreeSet::new(),
             groups: RefusedGroups::default(),
             afresh: BTreeSet::new(),
-            reports: Mirrored::new(ledger, |ino, report| Fact::Unreported { ino: ino.0, report }),
-            owed: Mirrored::new(ledger, |handle, ()| Fact::Owes { handle }),
+            reports: Mirrored::new(mount_state, |ino, report| Fact::Unreported { ino: ino.0, report }),
+            owed: Mirrored::new(mount_state, |handle, ()| Fact::Owes { handle }),
             are_acknowledged: false,
-            ledger: ledger.clone(),
+            mount_state: mount_state.clone(),
         }
     }
 
@@ -104,13 +109,13 @@ impl Losses {
                 Fact::Holder { handle, .. } | Fact::Spoiled { handle, .. } | Fact::LostLock { handle, .. }
                     if !self.open.contains_key(&handle) =>
                 {
-                    self.ledger.erase(fact);
+                    self.mount_state.erase(fact);
                 }
                 Fact::Holder { handle, program } => self.hold(handle, program),
                 Fact::Spoiled { node, handle, is_shared } => self.spoiled.insert((Ino(node), handle), is_shared),
                 Fact::Witness { ino, generation, program, at } => self.witnesses.insert((ino, program), (at, generation)),
                 Fact::LostLock { ino, handle, program } => self.locks.insert((program, handle), ino),
-                Fact::Barred { session, at, ino } => self.sessions.insert(SessionId(session), (Ticks(at), ino)),
+                Fact::Blocked { session, at, ino } => self.sessions.insert(SessionId(session), (Ticks(at), ino)),
                 Fact::Untold { process, at, ino } => self.processes.insert(process, (at, ino)),
                 Fact::Unreported { ino, report } => self.reports.insert(Ino(ino), report),
                 Fact::Owes { handle } => self.owed.insert(handle, ()),
@@ -120,28 +125,28 @@ impl Losses {
         for &fact in facts {
             if let Fact::LostLocks { node, last } = fact {
                 self.spoil_handles(|ino, handle| ino.0 == node && handles::number(handle) <= last);
-                self.ledger.erase(fact);
+                self.mount_state.erase(fact);
             }
         }
     }
 
     pub(super) fn opened(&mut self, ino: Ino, handle: u64, program: Program) {
         self.open.insert(handle, (ino, program));
-        self.ledger.note(Fact::Holder { handle, program });
+        self.mount_state.note(Fact::Holder { handle, program });
     }
 
     /// A program takes a lock through a handle.
     pub(crate) fn hold(&mut self, handle: u64, program: Program) {
         if let Some((_, holder)) = self.open.get_mut(&handle).filter(|(_, holder)| *holder != program) {
-            self.ledger.note(Fact::Holder { handle, program });
-            self.ledger.erase(Fact::Holder { handle, program: std::mem::replace(holder, program) });
+            self.mount_state.note(Fact::Holder { handle, program });
+            self.mount_state.erase(Fact::Holder { handle, program: std::mem::replace(holder, program) });
         }
     }
 
     /// Returns the handle's program, if it could read.
     pub(super) fn released(&mut self, handle: u64) -> Option<Program> {
         let (ino, program) = self.open.remove(&handle)?;
-        self.ledger.erase(Fact::Holder { handle, program });
+        self.mount_state.erase(Fact::Holder { handle, program });
         self.locks.remove(&(program, handle));
         self.owed.remove(&handle);
         (self.spoiled.remove(&(ino, handle)).is_none() && handles::reads(FileHandle(handle))).then_some(program)
@@ -259,7 +264,8 @@ impl Losses {
     pub(super) fn refuses_handle(&mut self, ino: Ino, handle: u64) -> bool {
         let is_spoiled = self.spoiled.contains_key(&(ino, handle));
         if let Some(&(_, program)) = self.open.get(&handle).filter(|_| is_spoiled) {
-            let reason = if self.locks.contains_key(&(program, handle)) { BarReason::LostLock } else { BarReason::SpoiledFile };
+            let reason =
+                if self.locks.contains_key(&(program, handle)) { BlockReason::LostLock } else { BlockReason::SpoiledFile };
             self.refused.insert((reason, program));
             self.groups.refuse_program(program);
         }
@@ -277,7 +283,7 @@ impl Losses {
     /// Whether an actor may not open a file for reading. That counts as a refusal.
     pub(super) fn refuses_open(&mut self, actor: &Actor, ino: Ino, generation: u64) -> bool {
         let programs = self.in_the_way(actor, ino, generation);
-        if programs.iter().filter(|program| self.refused.insert((BarReason::SpoiledFile, **program))).count() > 0 {
+        if programs.iter().filter(|program| self.refused.insert((BlockReason::SpoiledFile, **program))).count() > 0 {
             let (process, control_group) = (actor.process, actor.control_group.as_deref());
             tracing::warn!(process, control_group, %ino, "a process cannot read a file that has lost data; see 'pulsar losses'");
         }
@@ -297,19 +303,19 @@ impl Losses {
         actor.programs().find(|program| self.locks.range((*program, 0)..=(*program, u64::MAX)).next().is_some())
     }
 
-    fn barred_session(&self, actor: &Actor) -> Option<SessionId> {
+    fn blocked_session(&self, actor: &Actor) -> Option<SessionId> {
         actor.session.filter(|session| self.sessions.contains_key(session))
     }
 
     /// Whether `refuses_change` would refuse.
-    pub(super) fn bars(&self, actor: &Actor) -> bool {
-        self.lost_lock(actor).is_some() || self.barred_session(actor).is_some() || self.processes.contains_key(&actor.process)
+    pub(super) fn blocks_caller(&self, actor: &Actor) -> bool {
+        self.lost_lock(actor).is_some() || self.blocked_session(actor).is_some() || self.processes.contains_key(&actor.process)
     }
 
     /// Whether an actor may change nothing. That counts as a refusal.
     pub(super) fn refuses_change(&mut self, actor: &Actor, now: impl FnOnce() -> Ticks) -> bool {
-        let (lock, session) = (self.lost_lock(actor), self.barred_session(actor));
-        self.refused.extend(lock.map(|program| (BarReason::LostLock, program)));
+        let (lock, session) = (self.lost_lock(actor), self.blocked_session(actor));
+        self.refused.extend(lock.map(|program| (BlockReason::LostLock, program)));
         if let Some(session) = session {
             self.errors.entry(session).or_insert_with(|| (now(), BTreeSet::new())).1.insert(actor.process);
         }
@@ -321,32 +327,32 @@ impl Losses {
     }
 
     /// Whether the pages of a file must go, which these actors have mapped. That counts as a refusal. It spoils the file for all
-    /// its users, so an undone call is a reason only if it has barred them all.
+    /// its users, so an undone call is a reason only if it has blocked them all.
     pub(super) fn refuses_pages(&mut self, ino: Ino, mappers: &[Arc<Actor>], now: impl Fn() -> Ticks) -> bool {
         let living = || mappers.iter().filter(|mapper| mapper.session.is_some());
         let is_stranger = |holder: Program| holder != Program::UNKNOWN && living().all(|mapper| mapper.program != holder);
-        let are_all_barred = || {
-            living().all(|mapper| self.barred_session(mapper).is_some())
+        let are_all_blocked = || {
+            living().all(|mapper| self.blocked_session(mapper).is_some())
                 && !self.handles(|file, handle| file == ino && handles::reads_and_writes(handle)).iter().any(|h| is_stranger(h.2))
         };
-        let must_go = living().any(|mapper| self.lost_lock(mapper).is_some()) || living().next().is_some() && are_all_barred();
+        let must_go = living().any(|mapper| self.lost_lock(mapper).is_some()) || living().next().is_some() && are_all_blocked();
         must_go && living().filter(|mapper| self.refuses_change(mapper, &now)).count() > 0
     }
 
     /// All who would get a refusal, each with an inode and with whether it has got one.
-    pub(super) fn subjects(&self) -> BTreeMap<(Subject, BarReason), (Option<Ino>, bool)> {
-        let by_files = self.witnesses.keys().map(|(ino, program)| (BarReason::SpoiledFile, *program, *ino));
-        let by_locks = self.locks.iter().map(|((program, _), ino)| (BarReason::LostLock, *program, *ino));
+    pub(super) fn subjects(&self) -> BTreeMap<(Subject, BlockReason), (Option<Ino>, bool)> {
+        let by_files = self.witnesses.keys().map(|(ino, program)| (BlockReason::SpoiledFile, *program, *ino));
+        let by_locks = self.locks.iter().map(|((program, _), ino)| (BlockReason::LostLock, *program, *ino));
         let shared =
             self.spoiled.iter().filter(|(_, is_shared)| **is_shared).filter_map(|((_, handle), _)| self.open.get(handle));
-        let programs = by_files.chain(by_locks).chain(shared.map(|(ino, program)| (BarReason::SpoiledFile, *program, *ino)));
+        let programs = by_files.chain(by_locks).chain(shared.map(|(ino, program)| (BlockReason::SpoiledFile, *program, *ino)));
         let programs = programs
             .map(|(reason, program, ino)| (Subject::Program(program), reason, ino, self.refused.contains(&(reason, program))));
         let sessions = self.sessions.iter().map(|(session, (_, ino))| {
-            (Subject::Program((*session).into()), BarReason::UndoneChange, *ino, self.errors.contains_key(session))
+            (Subject::Program((*session).into()), BlockReason::UndoneChange, *ino, self.errors.contains_key(session))
         });
         let processes =
-            self.processes.iter().map(|(pid, (_, ino))| (Subject::Process(*pid), BarReason::UndoneChange, *ino, false));
+            self.processes.iter().map(|(pid, (_, ino))| (Subject::Process(*pid), BlockReason::UndoneChange, *ino, false));
         let all = programs.chain(sessions).chain(processes);
         all.map(|(subject, reason, ino, was_refused)| ((subject, reason), ((ino != ANY).then_some(ino), was_refused))).collect()
     }
@@ -358,12 +364,12 @@ impl Losses {
 
     /// The sessions whose time is over.
     pub(super) fn expired(&self, now: Ticks) -> Vec<SessionId> {
-        self.errors.iter().filter(|(_, (first, _))| first.0 + BAR_TIME.0 <= now.0).map(|(session, _)| *session).collect()
+        self.errors.iter().filter(|(_, (first, _))| first.0 + BLOCKED_TIME.0 <= now.0).map(|(session, _)| *session).collect()
     }
 
-    /// Ends the bar of a session that has expired. `members` are its processes, each with its start.
+    /// Ends the block of a session that has expired. `members` are its processes, each with its start.
     pub(super) fn expire(&mut self, session: SessionId, members: &[(u32, Ticks)]) {
-        // A new loss may have barred the session again.
+        // A new loss may have blocked the session again.
         let Some(((_, told), &(at, ino))) = self.errors.remove(&session).zip(self.sessions.get(&session)) else { return };
         for (process, _) in members.iter().filter(|(process, started)| *started <= at && !told.contains(process)) {
             self.processes.insert(*process, (at, ino));

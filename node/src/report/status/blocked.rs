@@ -1,7 +1,7 @@
 //! The programs that mounts refuse after a loss, and the problem `programs_barred`. All users can read this, so it names no file.
 
 use super::{Level, Problem, Status, answer, list};
-use crate::report::losses::{BarReason, BarredProgram};
+use crate::report::losses::{BlockReason, BlockedProgram};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,17 +26,17 @@ pub struct BarStatus {
     /// Their number.
     pub processes: usize,
     /// The most lasting reason.
-    pub reason: BarReason,
+    pub reason: BlockReason,
 }
 
 impl BarStatus {
     /// Groups the barred processes of a node's file systems. Leaves out those that have met no refusal: a program that only
     /// appends to a log with a loss never meets one.
-    pub(crate) fn sum_up<'a>(node: &str, barred: impl Iterator<Item = (&'a str, Vec<BarredProgram>)>) -> Vec<BarStatus> {
+    pub(crate) fn sum_up<'a>(node: &str, blocked: impl Iterator<Item = (&'a str, Vec<BlockedProgram>)>) -> Vec<BarStatus> {
         let mut groups = BTreeMap::new();
-        for (fs, mut programs) in barred {
+        for (fs, mut programs) in blocked {
             programs.sort();
-            for BarredProgram { pid, session, command, unit, reason, .. } in programs.into_iter().filter(|p| p.was_refused) {
+            for BlockedProgram { pid, session, command, unit, reason, .. } in programs.into_iter().filter(|p| p.was_refused) {
                 let session = (!unit.as_ref().is_some_and(|unit| unit.ends_with(".service"))).then_some(session);
                 let key = (session, unit.clone(), fs);
                 let first = || BarStatus { node: node.into(), fs: fs.into(), unit, command, pid, processes: 0, reason };
@@ -54,16 +54,16 @@ impl BarStatus {
 }
 
 /// Adds the barred programs to the report.
-pub(super) fn report(status: &mut Status, barred: &[BarStatus]) {
-    status.barred = barred.to_vec();
-    status.barred.sort_by(|a, b| (&a.node, &a.fs).cmp(&(&b.node, &b.fs)));
-    for bars in status.barred.chunk_by(|a, b| (&a.node, &a.fs) == (&b.node, &b.fs)) {
+pub(super) fn report(status: &mut Status, blocked: &[BarStatus]) {
+    status.blocked = blocked.to_vec();
+    status.blocked.sort_by(|a, b| (&a.node, &a.fs).cmp(&(&b.node, &b.fs)));
+    for bars in status.blocked.chunk_by(|a, b| (&a.node, &a.fs) == (&b.node, &b.fs)) {
         let programs = Vec::from_iter(bars.iter().map(|bar| format!("{}: {}", bar.name(), bar.reason))).join("; ");
         let what = format!("after a loss, node {} refuses calls of these programs in {}: {programs}", bars[0].node, bars[0].fs);
         let action = "kill these programs and start them again, or let the setting 'restart_units' do that; in a shell, log in again, or put 'setsid -w' before a command; 'pulsar losses' lists the files";
         status.problems.push(Problem { code: "programs_barred".into(), level: Level::Warning, what, action: action.into() });
     }
-    let names = BTreeSet::from_iter(barred.iter().map(|bar| format!("{} on {}", bar.name(), bar.node)));
+    let names = BTreeSet::from_iter(blocked.iter().map(|bar| format!("{} on {}", bar.name(), bar.node)));
     if !names.is_empty() && status.writes_accepted.level == Level::Ok {
         let more = (names.len() > IN_ANSWER_MAX).then(|| "and others".to_owned());
         let named = list(names.iter().take(IN_ANSWER_MAX).cloned().chain(more));
@@ -77,25 +77,25 @@ mod tests {
     use crate::report::status::{Facts, assess};
     use crate::testing::{facts, three, view};
 
-    fn process(pid: u32, command: &str, unit: Option<&str>, reason: BarReason) -> BarredProgram {
-        BarredProgram { pid, session: pid, command: command.into(), unit: unit.map(String::from), reason, was_refused: true }
+    fn process(pid: u32, command: &str, unit: Option<&str>, reason: BlockReason) -> BlockedProgram {
+        BlockedProgram { pid, session: pid, command: command.into(), unit: unit.map(String::from), reason, was_refused: true }
     }
 
-    fn status_with(programs: Vec<BarredProgram>) -> Status {
-        assess(&view(three()), &Facts { barred: BarStatus::sum_up("n2", [("data", programs)].into_iter()), ..facts() })
+    fn status_with(programs: Vec<BlockedProgram>) -> Status {
+        assess(&view(three()), &Facts { blocked: BarStatus::sum_up("n2", [("data", programs)].into_iter()), ..facts() })
     }
 
     #[test]
     fn status_names_barred_programs_and_units() {
         let status = status_with(vec![
-            process(8, "worker", Some("db.service"), BarReason::SpoiledFile),
-            process(7, "db", Some("db.service"), BarReason::UndoneChange),
-            process(9, "sh", None, BarReason::LostLock),
-            BarredProgram { was_refused: false, ..process(10, "logger", None, BarReason::SpoiledFile) },
+            process(8, "worker", Some("db.service"), BlockReason::SpoiledFile),
+            process(7, "db", Some("db.service"), BlockReason::UndoneChange),
+            process(9, "sh", None, BlockReason::LostLock),
+            BlockedProgram { was_refused: false, ..process(10, "logger", None, BlockReason::SpoiledFile) },
         ]);
         assert_eq!(status.writes_accepted.text, "not from 2 barred program(s): db (db.service) on n2, sh (process 9) on n2");
         assert_eq!(
-            (status.worst(), &*status.problems[0].code, status.barred[0].processes),
+            (status.worst(), &*status.problems[0].code, status.blocked[0].processes),
             (Level::Warning, "programs_barred", 2)
         );
         assert!(status.problems[0].what.ends_with("db (db.service): its file has lost data; sh (process 9): it has lost a lock"));
@@ -104,9 +104,9 @@ mod tests {
 
     #[test]
     fn many_sessions_hide_no_service() {
-        let sessions = (1..1000).map(|pid| process(pid, "sh", None, BarReason::UndoneChange));
-        let status = status_with(sessions.chain([process(5000, "db", Some("db.service"), BarReason::LostLock)]).collect());
-        assert_eq!((status.barred.len(), &*status.barred[0].command), (REPORTED_MAX, "db"));
+        let sessions = (1..1000).map(|pid| process(pid, "sh", None, BlockReason::UndoneChange));
+        let status = status_with(sessions.chain([process(5000, "db", Some("db.service"), BlockReason::LostLock)]).collect());
+        assert_eq!((status.blocked.len(), &*status.blocked[0].command), (REPORTED_MAX, "db"));
         assert!(status.writes_accepted.text.ends_with(", and others"), "{}", status.writes_accepted.text);
     }
 }

@@ -1,11 +1,11 @@
-//! Rebuilds a mount's tables from the ledger of the previous daemon, after a restart or a crash.
+//! Rebuilds a mount's tables from the mount state of the previous daemon, after a restart or a crash.
 //!
-//! A crash has lost the calls that the ledger shows as pending. The fence treats them as it does after a cut-off.
+//! A crash has lost the calls that the mount state shows as pending. The loss guard treats them as it does after a cut-off.
 //!
-//! Invariant: the ledger stays true after each step, because the new daemon can crash as well.
+//! Invariant: the mount state stays true after each step, because the new daemon can crash as well.
 
-use super::handover::Farewell;
-use super::ledger::{Fact, Known, Ledger};
+use super::handover::SavedMount;
+use super::mount_state::{Fact, Known, MountState};
 use crate::caller::{Thread, Ticks};
 use crate::kernel::resume::Greeting;
 use crate::kernel::unanswered::Unanswered;
@@ -21,9 +21,9 @@ use std::collections::{BTreeSet, HashSet};
 use std::io;
 
 /// The state of a mount without its daemon.
-pub struct Remains {
+pub struct InheritedMount {
     /// `None` after a crash.
-    farewell: Option<Farewell>,
+    saved_mount: Option<SavedMount>,
     greeting: Greeting,
     unanswered: Vec<Unanswered>,
     epoch: Epoch,
@@ -35,29 +35,33 @@ fn files(facts: &[Fact]) -> impl Iterator<Item = (FileHandle, u64)> {
     facts.iter().filter_map(|fact| if let Fact::Open { handle, node } = *fact { Some((FileHandle(handle), node)) } else { None })
 }
 
-impl Remains {
-    /// Reads a ledger.
+impl InheritedMount {
+    /// Reads a mount state.
     ///
     /// # Errors
     /// If the kernel had not begun the session.
-    pub fn read(ledger: &Ledger) -> io::Result<Remains> {
-        let greeting = ledger.greeting().ok_or_else(|| io::Error::other("the mount had not started"))?;
-        let facts = ledger.facts();
+    pub fn read(mount_state: &MountState) -> io::Result<InheritedMount> {
+        let greeting = mount_state.greeting().ok_or_else(|| io::Error::other("the mount had not started"))?;
+        let facts = mount_state.facts();
         let unsaved: BTreeSet<u64> =
             facts.iter().filter_map(|fact| if let Fact::Unsaved { ino } = fact { Some(*ino) } else { None }).collect();
-        Ok(Remains { farewell: None, greeting, unanswered: Vec::new(), epoch: ledger.epoch(), facts, unsaved })
+        Ok(InheritedMount { saved_mount: None, greeting, unanswered: Vec::new(), epoch: mount_state.epoch(), facts, unsaved })
     }
 
-    /// Reads the ledger of a daemon that has made the changes of all programs durable.
-    pub fn after_restart(ledger: &Ledger, farewell: Farewell, unanswered: Vec<Unanswered>) -> io::Result<Remains> {
+    /// Reads the mount state of a daemon that has made the changes of all programs durable.
+    pub fn after_restart(
+        mount_state: &MountState,
+        saved_mount: SavedMount,
+        unanswered: Vec<Unanswered>,
+    ) -> io::Result<InheritedMount> {
         // An older daemon also notes background work, which continues during the pause. No program relies on it.
-        ledger.facts().into_iter().filter(|fact| fact.is_pending()).for_each(|fact| ledger.erase(fact));
-        Ok(Remains { farewell: Some(farewell), unanswered, ..Remains::read(ledger)? })
+        mount_state.facts().into_iter().filter(|fact| fact.is_pending()).for_each(|fact| mount_state.erase(fact));
+        Ok(InheritedMount { saved_mount: Some(saved_mount), unanswered, ..InheritedMount::read(mount_state)? })
     }
 
     /// Whether the previous daemon has crashed.
     pub fn is_of_crash(&self) -> bool {
-        self.farewell.is_none()
+        self.saved_mount.is_none()
     }
 
     /// The files that programs have open.
@@ -72,11 +76,11 @@ impl Remains {
 
     /// The locks that this node should take again: those on files that still exist. Spoiled files keep theirs, because a
     /// program may never use its lock file again, and so get no error.
-    pub fn claims<'a>(&'a self, fs: &'a FileSystem, ledger: &'a Ledger) -> BoxFuture<'a, Vec<Claim>> {
+    pub fn claims<'a>(&'a self, fs: &'a FileSystem, mount_state: &'a MountState) -> BoxFuture<'a, Vec<Claim>> {
         Box::pin(async move {
             let mut locked: BTreeSet<ObjectId> = self.locks().map(|claim| claim.target.object).collect();
             let known: Vec<Known> =
-                ledger.known().map(|(_, inode)| inode).filter(|i| locked.contains(&Ino(i.node).object())).collect();
+                mount_state.known().map(|(_, inode)| inode).filter(|i| locked.contains(&Ino(i.node).object())).collect();
             for Known { node, generation, .. } in known {
                 if !fs.attributes(Ino(node)).await.is_ok_and(|found| found.generation == generation) {
                     locked.remove(&Ino(node).object());
@@ -99,51 +103,52 @@ impl Remains {
 
 impl Context {
     /// Takes over the remains. This node must have taken again all locks that it can get.
-    pub(crate) fn revive(&self, mut remains: Remains) -> (Greeting, Vec<Unanswered>) {
-        let has_crashed = remains.is_of_crash();
+    pub(crate) fn revive(&self, mut inherited: InheritedMount) -> (Greeting, Vec<Unanswered>) {
+        let has_crashed = inherited.is_of_crash();
         let mut locked_files = Vec::new();
-        match remains.farewell.take() {
-            Some(Farewell { opened, removed, twins, locked }) => {
-                self.handles.restore(Some(opened), &remains.facts);
+        match inherited.saved_mount.take() {
+            Some(SavedMount { opened, removed, twins, locked }) => {
+                self.handles.restore(Some(opened), &inherited.facts);
                 self.cache.revive(false, &removed);
                 self.twins.restore(twins);
                 locked_files.extend(locked.into_iter().map(ObjectId::Inode).filter(|_| !self.has_inherited_locks()));
             }
             None => {
-                self.fs.restore_opens(remains.opens());
-                self.handles.restore(None, &remains.facts);
+                self.fs.restore_opens(inherited.opens());
+                self.handles.restore(None, &inherited.facts);
                 self.cache.revive(true, &[].into());
             }
         }
-        self.fence.restore(&remains.facts);
+        self.loss_guard.restore(&inherited.facts);
         self.restore_losses();
         // A program that is younger than this daemon has started afresh.
-        self.fence.undo(&remains.facts, Thread(std::process::id()).started().filter(|at| at.0 > 0).unwrap_or_else(Ticks::now));
+        self.loss_guard
+            .undo(&inherited.facts, Thread(std::process::id()).started().filter(|at| at.0 > 0).unwrap_or_else(Ticks::now));
         let was_dead = has_crashed || !self.has_inherited_locks();
         if was_dead {
-            self.fence.declared_dead();
+            self.loss_guard.declared_dead();
         }
 
         let is_lost = |claim: &Claim| self.locks.as_ref().is_none_or(|locks| locks.holds(claim.target, claim.owner).is_none());
-        let lost = Vec::from_iter(remains.locks().filter(|claim| was_dead && is_lost(claim)));
+        let lost = Vec::from_iter(inherited.locks().filter(|claim| was_dead && is_lost(claim)));
         locked_files.extend(lost.iter().map(|claim| claim.target.object));
         self.lose_locks(&locked_files, &lost);
         self.note_all_locks();
-        // A grant during the pause of a restart can have changed a lock that the ledger has.
-        let owners: BTreeSet<_> = remains.locks().map(|claim| (claim.target.object, claim.owner)).collect();
+        // A grant during the pause of a restart can have changed a lock that the mount state has.
+        let owners: BTreeSet<_> = inherited.locks().map(|claim| (claim.target.object, claim.owner)).collect();
         let held = self.locks.iter().flat_map(|locks| owners.iter().flat_map(|(object, owner)| locks.claims(*object, *owner)));
         let held: HashSet<Claim> = held.collect();
-        remains.locks().filter(|claim| !held.contains(claim)).for_each(|claim| self.ledger.erase(Fact::Lock(claim)));
+        inherited.locks().filter(|claim| !held.contains(claim)).for_each(|claim| self.mount_state.erase(Fact::Lock(claim)));
 
-        self.fs.disk().inherit_losses(&remains.unsaved.iter().copied().map(ObjectId::Inode).collect::<Vec<_>>());
-        remains.facts.iter().filter(|fact| fact.is_pending()).for_each(|fact| self.ledger.erase(*fact));
+        self.fs.disk().inherit_losses(&inherited.unsaved.iter().copied().map(ObjectId::Inode).collect::<Vec<_>>());
+        inherited.facts.iter().filter(|fact| fact.is_pending()).for_each(|fact| self.mount_state.erase(*fact));
         if has_crashed {
             // The kernel keeps access lists until it gets an invalidation, and the crashed daemon has sent none.
             self.distrust();
         }
         // Other nodes may have changed anything meanwhile.
         self.reset();
-        (remains.greeting, remains.unanswered)
+        (inherited.greeting, inherited.unanswered)
     }
 
     /// Whether the cluster has waited for this node's restart.

@@ -2,11 +2,11 @@
 //!
 //! Invariants:
 //! - The daemon notes a fact before it sends the reply that makes the kernel rely on the fact.
-//! - One process writes at a time: the daemon while it serves the mount, and otherwise the holder.
-//! - A holder may be older than the daemon. It skips the kinds of facts that it does not know, and the words that it does not
-//!   use. Any other change of the encoding needs a new `MAGIC`.
+//! - One process writes at a time: the daemon while it serves the mount, and otherwise the descriptor keeper.
+//! - A descriptor keeper may be older than the daemon. It skips the kinds of facts that it does not know, and the words that it
+//!   does not use. Any other change of the encoding needs a new `MAGIC`.
 //!
-//! Excludes: what the next daemon concludes from the facts (`remains`).
+//! Excludes: what the next daemon concludes from the facts (`inherited`).
 
 mod mirrored;
 mod names;
@@ -38,7 +38,7 @@ const MAGIC: u64 = u64::from_le_bytes(*b"ledger 1");
 /// The words of slot 0.
 #[derive(Clone, Copy)]
 enum Head {
-    /// `MAGIC`, or 0 if a fact has found no room.
+    /// `MAGIC`, or 0 if a fact has found no space.
     Magic,
     /// The highest slot that was ever used.
     Last,
@@ -86,7 +86,7 @@ pub(crate) enum Fact {
     /// A session has changed an inode, and the change is not durable. The session began before the time `at`.
     Author { ino: u64, session: u32, at: u64 },
     /// The session that had this id at the time `at` may change nothing. It has lost a change of `ino`, or that is 0.
-    Barred { session: u32, at: u64, ino: Ino },
+    Blocked { session: u32, at: u64, ino: Ino },
     /// A process may store into the pages of a file.
     Mapper { node: u64, handle: u64, process: u32 },
     /// A mapped file had this time of change when this node last wrote it, or gave it a mapper.
@@ -157,7 +157,7 @@ impl Fact {
                 [10, ino, flags, generation.unwrap_or(0), 0]
             }
             Fact::Author { ino, session, at } => [11, ino, session.into(), at, 0],
-            Fact::Barred { session, at, ino } => [12, session.into(), at, ino.0, 0],
+            Fact::Blocked { session, at, ino } => [12, session.into(), at, ino.0, 0],
             Fact::Mapper { node, handle, process } => [13, node, handle, process.into(), 0],
             Fact::HiddenRoot => [20, 0, 0, 0, 0],
             Fact::Pinned(number) => [21, number.0.into(), 0, 0, 0],
@@ -191,7 +191,7 @@ impl Fact {
                 Fact::Unreported { ino: a, report }
             }
             11 => Fact::Author { ino: a, session: b as u32, at: c },
-            12 => Fact::Barred { session: a as u32, at: b, ino: Ino(c) },
+            12 => Fact::Blocked { session: a as u32, at: b, ino: Ino(c) },
             13 => Fact::Mapper { node: a, handle: b, process: c as u32 },
             20 => Fact::HiddenRoot,
             21 => Fact::Pinned(SnapshotPoint(a as u32)),
@@ -211,13 +211,13 @@ impl Fact {
     }
 }
 
-/// The place of a fact in its ledger.
+/// The place of a fact in its mount state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Slot(NonZeroU32);
 
-/// The ledger of one mount. The default one notes nothing.
+/// The mount state of one mount. The default one notes nothing.
 #[derive(Debug, Default)]
-pub struct Ledger {
+pub struct MountState {
     slots: Option<Slots>,
     facts: Mutex<HashMap<Fact, Slot>>,
     free: Mutex<Vec<Slot>>,
@@ -233,32 +233,32 @@ fn used(slots: &Slots) -> impl Iterator<Item = (Slot, Words)> {
     (1..=last).filter_map(NonZeroU32::new).map(|number| (Slot(number), slots.read(number.get())))
 }
 
-impl Ledger {
-    /// Creates an empty ledger.
+impl MountState {
+    /// Creates an empty mount state.
     ///
     /// # Errors
     /// If no descriptor or address space is left.
-    pub fn create() -> io::Result<Ledger> {
+    pub fn create() -> io::Result<MountState> {
         let slots = Slots::create()?;
         head(&slots, Head::Magic).store(MAGIC, SeqCst);
-        Ok(Ledger { slots: Some(slots), ..Ledger::default() })
+        Ok(MountState { slots: Some(slots), ..MountState::default() })
     }
 
-    /// Opens the ledger that another process has kept.
+    /// Opens the mount state that another process has kept.
     ///
     /// # Errors
-    /// If the ledger is incomplete, or has another version.
-    pub fn open(fd: BorrowedFd<'_>) -> io::Result<Ledger> {
+    /// If the mount state is incomplete, or has another version.
+    pub fn open(fd: BorrowedFd<'_>) -> io::Result<MountState> {
         let slots = Slots::open(fd.try_clone_to_owned()?)?;
         if head(&slots, Head::Magic).load(SeqCst) != MAGIC {
             return Err(io::Error::other("the ledger has overflowed, or comes from a version that is too different"));
         }
         let facts: HashMap<Fact, Slot> = used(&slots).filter_map(|(slot, words)| Some((Fact::decode(words)?, slot))).collect();
         let free: Vec<Slot> = used(&slots).filter(|(_, words)| words[0] == 0).map(|(slot, _)| slot).collect();
-        Ok(Ledger { slots: Some(slots), facts: facts.into(), free: free.into() })
+        Ok(MountState { slots: Some(slots), facts: facts.into(), free: free.into() })
     }
 
-    /// A descriptor for the holder. `None` if the mount cannot survive a crash, as before Linux 6.9.
+    /// A descriptor for the descriptor keeper. `None` if the mount cannot survive a crash, as before Linux 6.9.
     pub fn share(&self) -> Option<OwnedFd> {
         self.greeting().filter(|greeting| greeting.can_resend())?;
         self.descriptor()
@@ -294,7 +294,7 @@ impl Ledger {
         }
     }
 
-    /// Notes a fact, unless the ledger has it.
+    /// Notes a fact, unless the mount state has it.
     pub(crate) fn note(&self, fact: Fact) {
         if let Entry::Vacant(entry) = self.facts.lock().entry(fact)
             && let Some(slot) = self.add(fact.encode())
@@ -391,10 +391,10 @@ impl Ledger {
 }
 
 #[cfg(test)]
-impl Ledger {
-    /// The ledger as the next daemon finds it.
-    pub(crate) fn reopen(&self) -> io::Result<Ledger> {
-        Ledger::open(self.slots.as_ref().expect("it has memory").as_fd())
+impl MountState {
+    /// The mount state as the next daemon finds it.
+    pub(crate) fn reopen(&self) -> io::Result<MountState> {
+        MountState::open(self.slots.as_ref().expect("it has memory").as_fd())
     }
 }
 
@@ -423,7 +423,7 @@ mod tests {
             Fact::Unreported { ino: 1, report: Report { generation: Some(0), at_close: true, at_rename: false } },
             Fact::Unreported { ino: 1, report: Report { generation: None, at_close: false, at_rename: true } },
             Fact::Author { ino: 1, session: 2, at: 3 },
-            Fact::Barred { session: 1, at: 2, ino: Ino(3) },
+            Fact::Blocked { session: 1, at: 2, ino: Ino(3) },
             Fact::Holder { handle: 1, program: Program(u64::MAX) },
             Fact::Spoiled { node: 1, handle: 32, is_shared: true },
             Fact::LostLock { ino: Ino(1), handle: 2, program: Program(3) },
@@ -435,15 +435,15 @@ mod tests {
             Fact::HiddenRoot,
             Fact::Pinned(SnapshotPoint(7)),
         ];
-        let (ledger, mut slot) = (Ledger::create().unwrap(), None);
-        facts.iter().chain(&facts).for_each(|fact| ledger.note(*fact));
+        let (mount_state, mut slot) = (MountState::create().unwrap(), None);
+        facts.iter().chain(&facts).for_each(|fact| mount_state.note(*fact));
         let inode = Known { node: 5, generation: u64::MAX, lookups: 2, is_file: false, has_pages: true };
-        ledger.know(&mut slot, Known { lookups: 1, ..inode });
-        ledger.know(&mut slot, inode);
-        ledger.note(Fact::Unsaved { ino: 2 });
-        ledger.erase(Fact::Unsaved { ino: 2 });
+        mount_state.know(&mut slot, Known { lookups: 1, ..inode });
+        mount_state.know(&mut slot, inode);
+        mount_state.note(Fact::Unsaved { ino: 2 });
+        mount_state.erase(Fact::Unsaved { ino: 2 });
 
-        let next = ledger.reopen().unwrap();
+        let next = mount_state.reopen().unwrap();
         assert_eq!(HashSet::from_iter(next.facts()), HashSet::from(facts));
         assert_eq!(next.known().collect::<Vec<_>>(), [(slot.unwrap(), inode)]);
         next.note(Fact::Unsaved { ino: 3 });
@@ -451,10 +451,10 @@ mod tests {
     }
 
     #[test]
-    fn an_overflowed_ledger_is_refused() {
-        let ledger = Ledger::create().unwrap();
-        ledger.raise(Head::Last, (slots::COUNT - 1).into());
-        ledger.note(Fact::Unsaved { ino: 1 });
-        assert!(ledger.reopen().is_err());
+    fn an_overflowed_mount_state_is_refused() {
+        let mount_state = MountState::create().unwrap();
+        mount_state.raise(Head::Last, (slots::COUNT - 1).into());
+        mount_state.note(Fact::Unsaved { ino: 1 });
+        assert!(mount_state.reopen().is_err());
     }
 }

@@ -18,7 +18,7 @@ use crate::caller::Thread;
 use crate::kernel::cached::Moment;
 use crate::kernel::invalidate::Device;
 use crate::kernel::missing_names;
-use crate::kernel::names::{Check, Event, Gate, LATE, LIFETIME_MAX, Name, OwnChange, Record, Target};
+use crate::kernel::names::{Check, Event, LATE, LIFETIME_MAX, Name, NameBarrier, OwnChange, Record, Target};
 use fs::FsError;
 use fuser::INodeNo;
 use std::io;
@@ -27,7 +27,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-/// A notification that takes longer than this probably waits for a thread at the gate.
+/// A notification that takes longer than this probably waits for a thread at the name barrier.
 const BLOCKED: Duration = Duration::from_millis(5);
 /// The pause between two looks at a change of this mount that is still running.
 const LOOK: Duration = Duration::from_millis(20);
@@ -75,20 +75,20 @@ async fn wait_for(thread: u32, mut check: Check) -> bool {
 
 impl Context {
     /// Returns when the thread can use no name in the directory that is wrong now.
-    pub(crate) async fn pass_gate(self: &Arc<Self>, thread: u32, directory: INodeNo) {
+    pub(crate) async fn pass_name_barrier(self: &Arc<Self>, thread: u32, directory: INodeNo) {
         let arrival = self.cache.names().last();
         loop {
-            let gate = self.cache.names().gate(directory.0, arrival);
-            match gate {
-                Gate::Open => return,
-                Gate::Unchecked(event) => self.begin_check(directory, event).await,
-                Gate::Checking(check) if wait_for(thread, check.clone()).await => {}
-                Gate::Checking(_) => return,
+            let name_barrier = self.cache.names().name_barrier(directory.0, arrival);
+            match name_barrier {
+                NameBarrier::Open => return,
+                NameBarrier::Unchecked(event) => self.begin_check(directory, event).await,
+                NameBarrier::Checking(check) if wait_for(thread, check.clone()).await => {}
+                NameBarrier::Checking(_) => return,
             }
         }
     }
 
-    /// Opens the gate, or starts a task that will.
+    /// Opens the name barrier, or starts a task that will.
     async fn begin_check(self: &Arc<Self>, directory: INodeNo, event: Event) {
         let mut verdict = self.judge(directory, event).await;
         self.prune(directory, &mut verdict.wrong);
@@ -152,7 +152,7 @@ impl Context {
         });
     }
 
-    /// Opens the gate as soon as the kernel has lost the wrong names, in whichever way.
+    /// Opens the name barrier as soon as the kernel has lost the wrong names, in whichever way.
     async fn correct(&self, directory: INodeNo, verdict: Verdict) {
         let notified = async {
             // A late reply gives an expired name a new lifetime. It cannot revive a dropped one.

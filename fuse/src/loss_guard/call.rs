@@ -1,9 +1,9 @@
 //! One call that changes the mount, from its arrival to its last commit.
 
-use super::Fence;
+use super::LossGuard;
 use super::pending::Change;
 use crate::caller::{Actor, Fate, Thread, Ticks};
-use crate::outlive::ledger::Seen;
+use crate::outlive::mount_state::Seen;
 use fs::{Author, FsError, Ino};
 use parking_lot::Mutex;
 use sld::{CommitMark, ObjectId};
@@ -22,14 +22,14 @@ pub(crate) enum Source {
 }
 
 pub(crate) struct Call {
-    fence: Arc<Fence>,
+    loss_guard: Arc<LossGuard>,
     ino: Ino,
     source: Source,
     /// The caller, or the mappers. There is at least one.
     actors: SmallVec<[Arc<Actor>; 1]>,
     /// The file whose present contents the call takes away, with its generation.
     outdates: Mutex<Option<(Ino, u64)>>,
-    /// `Fence::calm_since` when the call arrived.
+    /// `LossGuard::calm_since` when the call arrived.
     calm: Option<u64>,
 }
 
@@ -41,17 +41,17 @@ impl Call {
 
     /// Whether the change may be older than the last time that this node was declared dead, and its program is dead as well.
     fn is_late(&self) -> bool {
-        if self.calm.is_some() && self.calm == self.fence.calm_since() {
+        if self.calm.is_some() && self.calm == self.loss_guard.calm_since() {
             return false;
         }
         let is_late = match self.source {
             // An asynchronous write can outlive its thread, and arrive when that is gone.
             Source::Thread(thread) | Source::Synchronous(thread) => thread.fate() != Fate::Alive,
-            Source::Mappings => self.fence.has_dead_mapper(self.ino) && !self.fence.are_pages_spared(self.ino),
+            Source::Mappings => self.loss_guard.has_dead_mapper(self.ino) && !self.loss_guard.are_pages_spared(self.ino),
         };
         if is_late {
             // The kernel sends only some of a dead program's requests at a time.
-            self.fence.stay_wary();
+            self.loss_guard.stay_wary();
         }
         is_late
     }
@@ -67,11 +67,11 @@ impl Author for Call {
     }
 
     fn may_commit(&self) -> bool {
-        let is_barred = match self.source {
-            Source::Mappings => self.fence.losses().refuses_pages(self.ino, &self.actors, Ticks::now),
-            Source::Thread(_) | Source::Synchronous(_) => self.fence.losses().refuses_change(&self.actors[0], Ticks::now),
+        let is_blocked = match self.source {
+            Source::Mappings => self.loss_guard.losses().refuses_pages(self.ino, &self.actors, Ticks::now),
+            Source::Thread(_) | Source::Synchronous(_) => self.loss_guard.losses().refuses_change(&self.actors[0], Ticks::now),
         };
-        !is_barred && !self.is_late()
+        !is_blocked && !self.is_late()
     }
 
     fn replaces(&self, ino: Ino, generation: u64) {
@@ -82,7 +82,7 @@ impl Author for Call {
         let mut others: SmallVec<_> = super::inodes(objects).filter(|ino| *ino != self.ino).collect();
         others.sort_unstable();
         others.dedup();
-        let (outdates, mut pending) = (*self.outdates.lock(), self.fence.pending.lock());
+        let (outdates, mut pending) = (*self.outdates.lock(), self.loss_guard.pending.lock());
         for actor in &self.actors {
             let seen =
                 outdates.map(|(ino, generation)| Seen { ino, generation, program: actor.program, is_replaced: ino != self.ino });
@@ -92,7 +92,7 @@ impl Author for Call {
     }
 }
 
-impl Fence {
+impl LossGuard {
     /// Returns the author of a call that may change a file, or the names in a directory. A call that changes the file's contents
     /// has its `generation`.
     ///
@@ -112,11 +112,11 @@ impl Fence {
             actors.push(self.actor(Thread(0)).await);
         }
         // A page waits for no look, because its file can have very many.
-        if !matches!(source, Source::Mappings) && self.losses().bars(&actors[0]) {
+        if !matches!(source, Source::Mappings) && self.losses().blocks_caller(&actors[0]) {
             Box::pin(self.look()).await;
         }
         let outdates = Mutex::new(generation.map(|generation| (ino, generation)));
-        let call = Call { fence: self.clone(), ino, source, actors, outdates, calm };
+        let call = Call { loss_guard: self.clone(), ino, source, actors, outdates, calm };
         if call.may_commit() { Ok(call) } else { Err(FsError::Refused) }
     }
 }

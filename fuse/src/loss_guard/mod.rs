@@ -12,7 +12,7 @@
 //! Invariants:
 //! - The disk reports commits and losses under one lock. So the table has a loss before any commit that follows it.
 //! - While the mount is calm, a change, an open or a lock costs a known thread one system call.
-//! - No bar meets kernel threads, or callers that the daemon cannot see.
+//! - No block meets kernel threads, or callers that the daemon cannot see.
 //!
 //! Excludes: how `fsync`, `close` and `rename` give their reports (`lost_files`).
 
@@ -26,11 +26,11 @@ mod survey;
 
 pub(super) use call::Source;
 pub(super) use pending::Pending;
-pub use report::{BarReason, BarredProgram, Lost, LostLock};
+pub use report::{BlockReason, BlockedProgram, Lost, LostLock};
 
 use super::caller::{Actor, Actors, Fate, Program, Thread, Ticks};
 use super::kernel::Lifetime;
-use super::outlive::ledger::{Fact, Ledger};
+use super::outlive::mount_state::{Fact, MountState};
 use crate::IsService;
 use fs::{Ino, Time};
 use fuser::FileHandle;
@@ -45,7 +45,7 @@ use std::time::Duration;
 
 /// How often the tables are tidied.
 const TEND: Duration = Duration::from_millis(250);
-/// Every so many rounds of `TEND` the fence looks at the processes.
+/// Every so many rounds of `TEND` the loss guard looks at the processes.
 const SURVEY_ROUNDS: u64 = 4;
 /// The mount stays wary for this many rounds of `TEND` in which the node can write. By then the kernel has written back all older
 /// pages (`Invalidator::refresh`).
@@ -55,9 +55,9 @@ pub(super) fn inodes(objects: &[ObjectId]) -> impl Iterator<Item = Ino> {
     objects.iter().filter_map(|object| if let ObjectId::Inode(ino) = object { Some(Ino(*ino)) } else { None })
 }
 
-/// The fence of one mount. It names a file by its inode, which is also the kernel's number.
+/// The loss guard of one mount. It names a file by its inode, which is also the kernel's number.
 #[derive(Debug)]
-pub(crate) struct Fence {
+pub(crate) struct LossGuard {
     pending: Arc<Mutex<Pending>>,
     losses: Mutex<Losses>,
     /// Whether the table has ever had a spoiled handle. Until then, reads need not lock it.
@@ -71,14 +71,14 @@ pub(crate) struct Fence {
     wary: AtomicU32,
 }
 
-impl Fence {
-    pub(super) fn new(ledger: &Arc<Ledger>, pending: &Arc<Mutex<Pending>>, is_service: IsService) -> Fence {
-        pending.lock().add_ledger(ledger);
-        Fence {
+impl LossGuard {
+    pub(super) fn new(mount_state: &Arc<MountState>, pending: &Arc<Mutex<Pending>>, is_service: IsService) -> LossGuard {
+        pending.lock().add_mount_state(mount_state);
+        LossGuard {
             pending: pending.clone(),
-            losses: Losses::new(ledger).into(),
+            losses: Losses::new(mount_state).into(),
             has_spoiled: AtomicBool::new(false),
-            mappers: Mappers::new(ledger.clone()).into(),
+            mappers: Mappers::new(mount_state.clone()).into(),
             actors: Actors::new(is_service),
             elders: Arc::default(),
             deaths: AtomicU64::new(0),
@@ -139,7 +139,7 @@ impl Fence {
         self.spoiling(|losses| losses.retire(ino, last));
     }
 
-    /// Ends all bars, and lets all programs open all files.
+    /// Ends all blocks, and lets all programs open all files.
     pub(super) fn acknowledge(&self) {
         self.losses().acknowledge();
     }
@@ -192,7 +192,7 @@ impl Fence {
         }
     }
 
-    /// Waits until the fence can note another call.
+    /// Waits until the loss guard can note another call.
     pub(super) async fn make_space(&self, disk: &dyn Disk) {
         if self.pending.lock().is_full() {
             // The programs whose data is lost get the error.
@@ -292,8 +292,8 @@ impl Fence {
             if round % SURVEY_ROUNDS == 0 {
                 self.actors.forget();
                 if self.losses().has_subjects() && survey.as_ref().is_none_or(tokio::task::JoinHandle::is_finished) {
-                    let fence = self.clone();
-                    survey = Some(tokio::spawn(async move { fence.survey().await }));
+                    let loss_guard = self.clone();
+                    survey = Some(tokio::spawn(async move { loss_guard.survey().await }));
                 }
             }
         }

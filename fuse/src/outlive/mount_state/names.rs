@@ -2,7 +2,7 @@
 //!
 //! Invariant: the first slot of a chain is written last and cleared first. So a crash leaves no half-made name.
 
-use super::{Ledger, Slot, used};
+use super::{MountState, Slot, used};
 use crate::outlive::slots::{COUNT, Words};
 use std::borrow::Cow;
 use std::num::NonZeroU32;
@@ -31,7 +31,7 @@ fn pack(bytes: &[u8]) -> [u64; 4] {
     padded.map(u64::from_le_bytes)
 }
 
-impl Ledger {
+impl MountState {
     pub(crate) fn note_name(&self, cached: &CachedName<'_>) -> Option<Slot> {
         let link = |kind: u8, next: Option<Slot>| u64::from(kind) | next.map_or(0, |slot| u64::from(slot.0.get()) << 32);
         let (first, rest) = cached.name.split_at(cached.name.len().min(FIRST_BYTES));
@@ -74,16 +74,16 @@ mod tests {
 
     #[test]
     fn names_of_all_lengths_come_back() {
-        let ledger = Ledger::create().unwrap();
+        let mount_state = MountState::create().unwrap();
         let name = |length: u8| CachedName {
             directory: 7,
             name: (1..=length).collect(),
             node: length.into(),
             is_directory: length % 2 == 1,
         };
-        let noted: Vec<_> = (1..=255).map(|length| (ledger.note_name(&name(length)).unwrap(), name(length))).collect();
-        assert_eq!(ledger.reopen().unwrap().names(), noted);
-        noted.iter().for_each(|(slot, _)| ledger.erase_name(Some(*slot)));
-        assert!(ledger.slots.iter().flat_map(used).all(|(_, words)| words[0] == 0));
+        let noted: Vec<_> = (1..=255).map(|length| (mount_state.note_name(&name(length)).unwrap(), name(length))).collect();
+        assert_eq!(mount_state.reopen().unwrap().names(), noted);
+        noted.iter().for_each(|(slot, _)| mount_state.erase_name(Some(*slot)));
+        assert!(mount_state.slots.iter().flat_map(used).all(|(_, words)| words[0] == 0));
     }
 }

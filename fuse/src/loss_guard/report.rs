@@ -5,8 +5,8 @@ use fs::Ino;
 
 /// Why a mount refuses calls of a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum BarReason {
-    /// A loss has undone a change that had returned. This bar ends by itself.
+pub enum BlockReason {
+    /// A loss has undone a change that had returned. This block ends by itself.
     UndoneChange,
     /// The program could have seen data that a file has lost. It cannot use the file until it starts afresh.
     SpoiledFile,
@@ -16,7 +16,7 @@ pub enum BarReason {
 
 /// A process whose calls a mount refuses. It appears once for each reason.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct BarredProgram {
+pub struct BlockedProgram {
     /// The id of its session.
     pub session: u32,
     /// Its process id.
@@ -26,7 +26,7 @@ pub struct BarredProgram {
     /// The path of its control group, such as `/system.slice/nginx.service`. `None` for the root and for the daemon's own group.
     pub control_group: Option<String>,
     /// Why the mount refuses its calls.
-    pub reason: BarReason,
+    pub reason: BlockReason,
     /// A file or directory that has lost changes, or the file of the lock. `None` if the mount does not know it.
     pub ino: Option<Ino>,
     /// Whether the mount has refused a call for this reason, of this process or of one that belongs to the same program.
