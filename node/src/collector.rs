@@ -24,7 +24,7 @@ use std::time::Duration;
 /// The collector's number among the tasks of a file system.
 pub(crate) const TASK: u32 = 1;
 /// How long a run waits for its token, which another node may hold.
-const TURN_TIME_MAX: Duration = Duration::from_secs(10);
+const LOCK_TIME_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct State {
@@ -146,9 +146,9 @@ impl Collector {
     }
 
     /// Takes the token of the file system's only collector.
-    pub(crate) async fn turn(fs: &FileSystem, id: FsId, name: &str) -> Outcome<TokenSet> {
-        let turn = [(ObjectId::Task(id.0, TASK), Mode::Exclusive)];
-        match tokio::time::timeout(TURN_TIME_MAX, fs.disk().acquire(&turn)).await {
+    pub(crate) async fn task_lock(fs: &FileSystem, id: FsId, name: &str) -> Outcome<TokenSet> {
+        let task_lock = [(ObjectId::Task(id.0, TASK), Mode::Exclusive)];
+        match tokio::time::timeout(LOCK_TIME_MAX, fs.disk().acquire(&task_lock)).await {
             Ok(tokens) => tokens.context(|| "cannot start the collector".into()),
             Err(_) => Err(busy(name)),
         }
@@ -174,7 +174,7 @@ impl Collector {
             }
             self.state.send_replace(State { fs: name.clone(), running: true, dry_run, ..State::default() });
         }
-        let tokens = Self::turn(&fs, id, &name).await.inspect_err(|_| self.state.send_modify(|s| s.running = false));
+        let tokens = Self::task_lock(&fs, id, &name).await.inspect_err(|_| self.state.send_modify(|s| s.running = false));
         if tokens.is_err() && !node.is_in_majority() {
             bail!("cannot start the collector: this node has no majority; see 'pulsar status'");
         }

@@ -55,8 +55,8 @@ impl Node {
         }
     }
 
-    /// Whether all responding disks of this node have room for a copy of a configuration.
-    pub(crate) async fn has_room_for(&self, config: &Config) -> bool {
+    /// Whether all responding disks of this node have space for a copy of a configuration.
+    pub(crate) async fn has_space_for(&self, config: &Config) -> bool {
         for device in self.mirror.devices() {
             if tokio::time::timeout(RETRY, config_copy::has_space(&*device, config)).await == Ok(false) {
                 return false;

@@ -2,8 +2,8 @@
 
 use crate::node::Node;
 use crate::questions::{
-    CutReply, DeadReply, Envelope, GcReply, GrantsReply, Heard, HoldersReply, LocksReply, LossesReply, NodeFacts, PromiseReply,
-    Question, Reply, ScrubFacts, ScrubReply, ServicesReply, UsedReply,
+    DeadReply, Envelope, GcReply, GrantsReply, Heard, HoldersReply, LocksReply, LossesReply, NodeFacts, PromiseReply, Question,
+    Reply, ScrubFacts, ScrubReply, ServicesReply, SnapshotReply, UsedReply,
 };
 use crate::report::answer::{TaskAction, Waits, Work};
 use crate::report::status::{Build, DiskFacts, Facts, MountInfo, SCHEMA_VERSION, SpaceUse, Status};
@@ -66,7 +66,7 @@ impl Node {
             Question::Holders(objects) => HoldersReply { holders: self.holders(&objects) }.seal(),
             Question::Services(_) => ServicesReply::default().seal(),
             Question::Target(_) => crate::questions::TargetReply::default().seal(),
-            Question::SnapshotPoint(_) => CutReply::default().seal(),
+            Question::SnapshotPoint(_) => SnapshotReply::default().seal(),
             Question::DeadDirectories(id) => {
                 let fs = self.open.lock().get(&id).and_then(|fs| fs.get().cloned());
                 let mut dead = fs.map(|fs| fs.dead_directories()).unwrap_or_default();
@@ -81,7 +81,7 @@ impl Node {
         let (status, config) = (self.mirror.status(), self.config());
         let copies = status.disks.iter().flat_map(|disk| disk.copies.iter().map(|copy| (disk.disk, copy)));
         let full_disks = status.disks.iter().filter_map(|d| Some((format!("disk {}", d.disk), d.no_space.clone()?)));
-        let full_state = self.state_lacks_room.lock().clone().map(|why| ("the state directory".to_owned(), why));
+        let full_state = self.state_lacks_space.lock().clone().map(|why| ("the state directory".to_owned(), why));
         let path = |disk: &cluster::DiskId| self.paths.lock().get(&config.disks.get(disk)?.uuid).cloned();
         let facts_of = |d: &mirror::DiskStatus| DiskFacts { path: path(&d.disk), errors: Some(d.errors), buffered: d.buffered };
         let level = self.host.level();
@@ -96,7 +96,7 @@ impl Node {
             disk_errors: self.disk_errors.lock().clone(),
             silent: status.disks.iter().filter(|d| d.silent).map(|d| d.disk.0).collect(),
             no_space: full_disks.chain(full_state).collect(),
-            blocked: self.local_bars(),
+            blocked: self.local_blocked(),
             findings: self.cluster.findings(),
             loss_marks: Some(self.losses.marks()),
             mounts: self.own_mounts(),

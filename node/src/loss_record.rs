@@ -11,8 +11,8 @@ use crate::losses::find_paths;
 use crate::node::Node;
 use crate::questions::{Heard, LossesReply, NodeFacts};
 use crate::report::events::Kind;
-use crate::report::losses::{Bars, Cause, Loss, LossReport, Marks, Record};
-use crate::report::status::{BarStatus, SCHEMA_VERSION, node_name};
+use crate::report::losses::{Blocklist, Cause, Loss, LossReport, Marks, Record};
+use crate::report::status::{BlockedStatus, SCHEMA_VERSION, node_name};
 use cluster::config::{Command, PoolCommand};
 use cluster::{BoxFuture, FsId, NodeId, VecSet, watch};
 use parking_lot::Mutex;
@@ -38,7 +38,7 @@ pub(crate) struct LossRecord {
     host: OnceLock<Arc<dyn Host>>,
     /// Removes the notes that the file does not contain yet. The writer of the file holds this lock.
     remove_notes: Arc<tokio::sync::Mutex<Option<BoxFuture<'static, ()>>>>,
-    bars: OnceLock<Weak<dyn Bars>>,
+    blocklist: OnceLock<Weak<dyn Blocklist>>,
     /// The file systems and inodes of recorded losses that mounts are about to report again.
     pub(crate) inherited: Mutex<Vec<(String, BTreeSet<u64>)>>,
 }
@@ -54,11 +54,11 @@ impl LossRecord {
         result
     }
 
-    /// Lets the barred programs continue, unless this node has a loss that is not acknowledged.
+    /// Lets the blocked programs continue, unless this node has a loss that is not acknowledged.
     pub(crate) fn unblock_programs(&self) {
         let is_clear = self.record.lock().own().next().is_none();
-        if let Some(bars) = self.bars.get().and_then(Weak::upgrade).filter(|_| is_clear) {
-            bars.lift();
+        if let Some(blocklist) = self.blocklist.get().and_then(Weak::upgrade).filter(|_| is_clear) {
+            blocklist.lift();
         }
     }
 
@@ -87,14 +87,14 @@ impl LossRecord {
 }
 
 impl Node {
-    /// Lets the barred programs continue, unless this node has a loss that is not acknowledged.
+    /// Lets the blocked programs continue, unless this node has a loss that is not acknowledged.
     pub fn unblock_programs(&self) {
         self.losses.unblock_programs();
     }
 
-    /// Connects the record to the mounts that bar programs.
-    pub fn set_bars(&self, bars: Weak<dyn Bars>) {
-        let _ = self.losses.bars.set(bars);
+    /// Connects the record to the mounts that block programs.
+    pub fn set_blocklist(&self, blocklist: Weak<dyn Blocklist>) {
+        let _ = self.losses.blocklist.set(blocklist);
     }
 
     /// Loads the record, adds the losses that it lacks, and keeps it from now on. Other processes have `found` these losses, each
@@ -121,7 +121,7 @@ impl Node {
         *self.losses.remove_notes.lock().await = Some(remove_notes);
         let _ = self.losses.host.set(self.host.clone());
         if is_new {
-            // A mount erases the loss from its ledger when it continues.
+            // A mount erases the loss from its mount state when it continues.
             let _ = self.losses.save().await;
         }
         let unnamed: Vec<Loss> = self.losses.record.lock().unnamed().cloned().collect();
@@ -215,24 +215,26 @@ impl Node {
         self.ask::<Heard>(&behind, marks).await.len() == behind.len() && answers.len() == up.len()
     }
 
-    /// This node's losses. The last one of each file system lists the barred programs.
+    /// This node's losses. The last one of each file system lists the blocked programs.
     pub(crate) fn local_losses(&self) -> Vec<Loss> {
         let mut losses: Vec<Loss> = self.losses.record.lock().own().cloned().collect();
-        if let Some(bars) = self.losses.bars.get().and_then(Weak::upgrade) {
+        if let Some(blocklist) = self.losses.blocklist.get().and_then(Weak::upgrade) {
             let mut listed = BTreeSet::new();
             for loss in losses.iter_mut().rev().filter(|loss| loss.cause != Cause::Accepted) {
                 loss.blocked =
-                    loss.fs.as_ref().filter(|fs| listed.insert((*fs).clone())).map_or(Vec::new(), |fs| bars.blocked(fs));
+                    loss.fs.as_ref().filter(|fs| listed.insert((*fs).clone())).map_or(Vec::new(), |fs| blocklist.blocked(fs));
             }
         }
         losses
     }
 
     /// The programs that this node's mounts refuse, for the status.
-    pub(crate) fn local_bars(&self) -> Vec<BarStatus> {
-        let (Some(bars), config) = (self.losses.bars.get().and_then(Weak::upgrade), self.config()) else { return Vec::new() };
+    pub(crate) fn local_blocked(&self) -> Vec<BlockedStatus> {
+        let (Some(blocklist), config) = (self.losses.blocklist.get().and_then(Weak::upgrade), self.config()) else {
+            return Vec::new();
+        };
         let name = node_name(&config, self.cluster().local());
-        BarStatus::sum_up(&name, config.filesystems.values().map(|fs| (fs.name.as_str(), bars.blocked(&fs.name))))
+        BlockedStatus::sum_up(&name, config.filesystems.values().map(|fs| (fs.name.as_str(), blocklist.blocked(&fs.name))))
     }
 
     /// The losses of all nodes.

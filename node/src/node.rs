@@ -11,7 +11,7 @@ use crate::outlook::Outlook;
 use crate::peers::{Peers, ServicesAnswerer};
 use crate::questions::{Reply, ServicesReply};
 use crate::report::answer::Answer;
-use crate::report::events::{EventLog, Kind, room_text};
+use crate::report::events::{EventLog, Kind, space_text};
 use crate::report::status::{self, MountInfo};
 use crate::snapshots::holds::Holds;
 use crate::stalls::Stalls;
@@ -51,7 +51,7 @@ pub struct Node {
     pub(crate) was_member: AtomicBool,
     pub(crate) disk_errors: Mutex<Vec<(String, String)>>,
     /// Why this node's own state cannot be written at the moment.
-    pub(crate) state_lacks_room: Mutex<Option<String>>,
+    pub(crate) state_lacks_space: Mutex<Option<String>>,
     /// Whether this node is shutting down while programs may still write to its mounts.
     pub(crate) ending: watch::Sender<bool>,
     /// File systems that are open or being opened. Opening one waits until all blocks that it needs can be reached.
@@ -124,9 +124,9 @@ impl Node {
     }
 
     /// Records that the state directory has run out of space, or has space again.
-    pub fn state_lacks_room(&self, why: Option<String>) {
-        self.events.add(Kind::Room, why.is_some(), room_text("the state directory", why.as_deref()));
-        *self.state_lacks_room.lock() = why;
+    pub fn state_lacks_space(&self, why: Option<String>) {
+        self.events.add(Kind::Space, why.is_some(), space_text("the state directory", why.as_deref()));
+        *self.state_lacks_space.lock() = why;
     }
 
     /// Waits until this node is a member. Before that, it may know an old configuration.

@@ -4,7 +4,7 @@
 //!
 //! Excludes: the questions and their replies (`questions`).
 
-use crate::questions::{CutReply, CutStep, Envelope, Question, Reply, ServicesReply, TargetReply};
+use crate::questions::{Envelope, Question, Reply, ServicesReply, SnapshotReply, SnapshotStep, TargetReply};
 use bytes::Bytes;
 use cluster::calls::Calls;
 use cluster::{BoxFuture, Channel, Cluster, Message, NodeId, Peer, Receiver, Transport, VecMap};
@@ -37,7 +37,7 @@ pub(crate) type Answerer = Arc<dyn Fn(Question) -> Envelope + Send + Sync>;
 pub type ServicesAnswerer = Arc<dyn Fn(Value) -> BoxFuture<'static, Option<Value>> + Send + Sync>;
 
 /// Takes a step for a snapshot.
-pub(crate) type Stepper = Arc<dyn Fn(CutStep) -> Option<BoxFuture<'static, CutReply>> + Send + Sync>;
+pub(crate) type Stepper = Arc<dyn Fn(SnapshotStep) -> Option<BoxFuture<'static, SnapshotReply>> + Send + Sync>;
 
 /// The other daemons.
 pub(crate) struct Peers {
@@ -95,7 +95,7 @@ impl Peers {
             }
             Question::SnapshotPoint(step) => {
                 let ((take, permits), step) = (self.steps.clone(), *step);
-                let reply = async move { if let Some(reply) = take(step) { reply.await } else { CutReply::default() } };
+                let reply = async move { if let Some(reply) = take(step) { reply.await } else { SnapshotReply::default() } };
                 (permits.try_acquire_owned().ok()?, Box::pin(async { reply.await.seal() }))
             }
             _ => return None,

@@ -5,7 +5,7 @@
 use crate::report::answer::{TaskAction, TaskReport};
 use crate::report::locks::LockReport;
 use crate::report::losses::{Loss, Marks};
-use crate::report::status::{BarStatus, Build, DiskFacts, MountInfo, Resync};
+use crate::report::status::{BlockedStatus, Build, DiskFacts, MountInfo, Resync};
 use crate::stalls::Progress;
 use cluster::config::{Attempt, Level};
 use cluster::{FsId, MirrorId, NodeId, VecSet};
@@ -55,7 +55,7 @@ replies! {
     UsedReply(about: UsedAfter) => UsedAfter(about),
     HoldersReply(about: Vec<sld::ObjectId>) => Holders(about),
     ServicesReply(about: Value) => Services(about),
-    CutReply(about: CutStep) => SnapshotPoint(about),
+    SnapshotReply(about: SnapshotStep) => SnapshotPoint(about),
     TargetReply(about: Value) => Target(about),
     DeadReply(about: FsId) => DeadDirectories(about),
 }
@@ -88,7 +88,7 @@ pub(crate) enum Question {
     Services(Value),
     /// Take this step for a snapshot, and reply after it.
     #[serde(rename = "cut")]
-    SnapshotPoint(CutStep),
+    SnapshotPoint(SnapshotStep),
     /// Let the daemon try the target of a replication, and reply after that. It needs [`Level::HOLDS`].
     Target(Value),
     /// List the removed directories that this node's kernel still holds.
@@ -98,7 +98,7 @@ pub(crate) enum Question {
 /// A node's part in making or deleting a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum CutStep {
+pub(crate) enum SnapshotStep {
     /// Flush, and let little become dirty.
     Prepare(FsId),
     /// Stop the writers until this attempt ends, and flush.
@@ -109,7 +109,7 @@ pub(crate) enum CutStep {
 
 /// The result of such a step; `None` if it has failed. After `Hold`, it is the counter of the node's last write.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct CutReply {
+pub(crate) struct SnapshotReply {
     pub clock: Option<u64>,
 }
 
@@ -160,7 +160,7 @@ pub(crate) struct NodeFacts {
     /// The programs that its mounts refuse after a loss.
     #[serde(default)]
     #[serde(rename = "barred")]
-    pub blocked: Vec<BarStatus>,
+    pub blocked: Vec<BlockedStatus>,
     /// Its paths to the other nodes, and the digest of its configuration.
     #[serde(default)]
     pub findings: cluster::node::Findings,

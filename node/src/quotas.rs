@@ -70,7 +70,7 @@ async fn status_of(fs: &FileSystem, who: Who, account: &Account) -> Option<Quota
     Some(QuotaStatus { subject, path, used_bytes: blocks * BLOCK, limit_bytes, files, limit_files: limit.files })
 }
 
-async fn require_room_to_count(fs: &FileSystem) -> Outcome<()> {
+async fn require_space_to_count(fs: &FileSystem) -> Outcome<()> {
     if fs.disk().usage().await.is_ok_and(|usage| usage.available() < usage.blocks / COUNT_NEEDS) {
         bail!("the count of the quotas needs 0.5 % of free space; remove some files");
     }
@@ -80,7 +80,7 @@ async fn require_room_to_count(fs: &FileSystem) -> Outcome<()> {
 async fn until_full(fs: &FileSystem) -> Outcome<()> {
     loop {
         tokio::time::sleep(LOOK).await;
-        require_room_to_count(fs).await?;
+        require_space_to_count(fs).await?;
     }
 }
 
@@ -95,13 +95,13 @@ async fn mark(fs: &FileSystem, purpose: Purpose, progress: Progress<'_>) -> Outc
 
 /// Takes the right to change projects, and ends the markings that a crash has interrupted.
 async fn begin_projects(id: FsId, fs: &FileSystem, progress: Progress<'_>) -> Outcome<TokenSet> {
-    let turn = Task::Projects.turn(id, fs, progress).await?;
-    mark(fs, Purpose::Upkeep, progress).await.map(|()| turn)
+    let task_lock = Task::Projects.task_lock(id, fs, progress).await?;
+    mark(fs, Purpose::Upkeep, progress).await.map(|()| task_lock)
 }
 
 /// Gives a directory a project, unless it has one.
 async fn make_project(id: FsId, fs: &FileSystem, dir: Ino, purpose: Purpose, progress: Progress<'_>) -> Outcome<Who> {
-    let _turn = begin_projects(id, fs, progress).await?;
+    let _lock = begin_projects(id, fs, progress).await?;
     if let Some(who) = who_is(fs, Subject::Directory(dir.0)).await? {
         return Ok(who);
     }
@@ -186,12 +186,12 @@ impl Node {
             set(make_project(id, fs, Ino(dir), Purpose::Ordinary, progress).await?, bytes, files).await?;
             return fs.recall_shares().await.context(what);
         }
-        let _turn = Task::Quotas.turn(id, fs, progress).await?;
+        let _lock = Task::Quotas.task_lock(id, fs, progress).await?;
         match order {
             QuotaOrder::Set { subject, bytes, files } => {
                 if self.config().snapshots_of(id).quota_file.is_none() {
-                    require_room_to_count(fs).await?;
-                    self.cut_for_count(id, Some(fs.make_quota_file().await.context(what)?)).await?;
+                    require_space_to_count(fs).await?;
+                    self.snapshot_for_count(id, Some(fs.make_quota_file().await.context(what)?)).await?;
                 }
                 // A new project may lie in one whose marking a crash has interrupted. And a count that fails now leaves no border.
                 self.complete_accounts(id, fs, progress).await?;
@@ -206,13 +206,13 @@ impl Node {
                 None => bail!("the directory has no quota of its own; see 'pulsar quota list'"),
                 Some(Who::Project(project @ 1..)) => {
                     self.delete_counts(id).await?;
-                    let turn = begin_projects(id, fs, progress).await?;
+                    let task_lock = begin_projects(id, fs, progress).await?;
                     fs.dissolve_project(project).await.context(what)?;
                     fs.recall_shares().await.context(what)?;
                     mark(fs, Purpose::Upkeep, progress).await?;
-                    drop(turn);
-                    // A full file system must get rid of a quota too. The upkeep counts when there is room.
-                    if require_room_to_count(fs).await.is_ok() {
+                    drop(task_lock);
+                    // A full file system must get rid of a quota too. The upkeep counts when there is space.
+                    if require_space_to_count(fs).await.is_ok() {
                         self.complete_accounts(id, fs, progress).await?;
                     }
                 }
@@ -233,7 +233,7 @@ impl Node {
         Ok(slots.into_iter().any(|slot| config.has_ended(slot)) || fs.has_unmarked().await?)
     }
 
-    /// Ends all markings, and counts if the ledger calls for it. The caller holds the token of [`Task::Quotas`].
+    /// Ends all markings, and counts if the quota file calls for it. The caller holds the token of [`Task::Quotas`].
     pub(crate) async fn complete_accounts(self: &Arc<Self>, id: FsId, fs: &FileSystem, progress: Progress<'_>) -> Outcome<()> {
         // A marking takes no space, unless the snapshot of an earlier count is left.
         self.delete_counts(id).await?;
@@ -249,7 +249,7 @@ impl Node {
         if dead.is_empty() {
             return Ok(());
         }
-        let _turn = Task::Quotas.turn(id, fs, &mut |_, _, _| {}).await?;
+        let _lock = Task::Quotas.task_lock(id, fs, &mut |_, _, _| {}).await?;
         // Only an exact account proves that no inode names its project.
         fs.recall_shares().await.context(what)?;
         if self.needs_count(fs).await.context(what)? { Ok(()) } else { fs.forget_projects(&dead).await.context(what) }
@@ -267,9 +267,9 @@ impl Node {
         if !slots.iter().any(|slot| before.has_ended(*slot)) {
             return Ok(());
         }
-        require_room_to_count(fs).await?;
+        require_space_to_count(fs).await?;
         let counted = async {
-            let snapshot = self.cut_for_count(id, None).await?;
+            let snapshot = self.snapshot_for_count(id, None).await?;
             fs.count(&snapshot, &slots, &|life| before.has_ended(life), progress).await.context(what)
         };
         tokio::select! {

@@ -1,12 +1,12 @@
-//! Makes and deletes snapshots. `docs/protocol.md` describes the steps of a cut.
+//! Makes and deletes snapshots. `docs/protocol.md` describes the steps of a snapshot point.
 //!
 //! Invariants:
 //! - A snapshot exists only if each node of one recovered epoch has stopped its writers and flushed.
-//! - A slow node fails a cut before any writer stops.
-//! - No cut begins in the first minute of a node's absence, because it would cost that node its unwritten changes.
+//! - A slow node fails a snapshot point before any writer stops.
+//! - No snapshot point begins in the first minute of a node's absence, because it would cost that node its unwritten changes.
 //! - No sweep begins before each node has flushed what it had prepared for the deleted snapshots.
 //!
-//! Excludes: the gate (`sld`), the kept blocks (`fs`), and the work that needs no command (`upkeep::snapshots`).
+//! Excludes: the commit barrier (`sld`), the kept blocks (`fs`), and the work that needs no command (`upkeep::snapshots`).
 
 mod commands;
 pub(crate) mod holds;
@@ -14,7 +14,7 @@ pub(crate) mod schedule;
 
 use crate::failure::{Context, Failure, Outcome, bail};
 use crate::node::{Answers, NEWS_TIME_MAX, Node, find_fs, tell};
-use crate::questions::{CutReply, CutStep};
+use crate::questions::{SnapshotReply, SnapshotStep};
 use crate::report::answer::Answer;
 use crate::report::status::node_name;
 use cluster::config::{
@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// A coordinator begins no attempt after this time.
 const TRYING_MAX: Duration = Duration::from_secs(15);
-/// The number of attempts that a cut gets while others come first.
+/// The number of attempts that a snapshot point gets while others come first.
 const ATTEMPTS_MIN: u32 = 3;
 /// How long a coordinator waits until each node has little left to write. A slow link can need minutes for a full write-behind.
 const DRAIN_MAX: Duration = Duration::from_secs(120);
@@ -44,7 +44,7 @@ const HOLD_MAX: Duration = Duration::from_secs(3);
 /// The pause before the next attempt.
 const PAUSE: Duration = Duration::from_millis(200);
 /// The interval between two signs of life during a wait.
-const TURN_LOOK: Duration = Duration::from_secs(3);
+const LOCK_LOOK: Duration = Duration::from_secs(3);
 
 /// The tasks of a file system that one node runs at a time. The collector is number 1, and `sld` has number 4 for early data.
 #[derive(Clone, Copy, Debug)]
@@ -57,10 +57,10 @@ pub(crate) enum Task {
 
 impl Task {
     /// Takes the task's token.
-    pub(crate) async fn turn(self, id: FsId, fs: &FileSystem, progress: Progress<'_>) -> Outcome<TokenSet> {
+    pub(crate) async fn task_lock(self, id: FsId, fs: &FileSystem, progress: Progress<'_>) -> Outcome<TokenSet> {
         let wanted = [(ObjectId::Task(id.0, self as u32), Mode::Exclusive)];
         loop {
-            match timeout(TURN_LOOK, fs.disk().acquire(&wanted)).await {
+            match timeout(LOCK_LOOK, fs.disk().acquire(&wanted)).await {
                 Ok(tokens) => return tokens.context(|| "cannot begin".into()),
                 Err(_) => progress("waiting for the same work of a daemon", 0, 0),
             }
@@ -68,15 +68,15 @@ impl Task {
     }
 }
 
-/// The snapshot that a cut is to make.
+/// The snapshot that a snapshot point is to make.
 struct Wanted {
     title: Title,
-    /// The ledger, if the cut switches the quotas on.
+    /// The quota file, if the snapshot point switches the quotas on.
     quota_file: Option<Ino>,
     expiry: Option<Expiry>,
 }
 
-/// Why the cluster cannot cut now.
+/// Why the cluster cannot snapshot point now.
 fn obstacle(view: &View, fs: FsId) -> Option<&'static str> {
     let config = &view.config;
     let mut own = config.mirrors.values().filter(|mirror| mirror.fs == fs);
@@ -106,7 +106,7 @@ impl Node {
         let (id, mut served) = (find_fs(&self.config(), fs)?, Instant::now());
         let outage = async {
             loop {
-                sleep(TURN_LOOK).await;
+                sleep(LOCK_LOOK).await;
                 tell(answers)(&self.wait().map(|wait| wait.to_string()).unwrap_or_default(), 0, 0);
                 let alone = (!self.is_in_majority()).then_some("this node has no majority");
                 match alone.or_else(|| obstacle(&self.cluster.view().borrow(), id)) {
@@ -148,8 +148,8 @@ impl Node {
         self.make_snapshot(id, Wanted { title, quota_file: None, expiry }).await
     }
 
-    /// Makes a snapshot that only this daemon sees, for a count. It switches a new ledger on.
-    pub(crate) async fn cut_for_count(self: &Arc<Self>, fs: FsId, quota_file: Option<Ino>) -> Outcome<Snapshot> {
+    /// Makes a snapshot that only this daemon sees, for a count. It switches a new quota file on.
+    pub(crate) async fn snapshot_for_count(self: &Arc<Self>, fs: FsId, quota_file: Option<Ino>) -> Outcome<Snapshot> {
         let origin = Origin::Count(self.config().life_of(self.cluster.local()));
         let title = Title { uuid: self.host.random(), origin, ..Title::default() };
         self.make_snapshot(fs, Wanted { title, quota_file, expiry: None }).await
@@ -159,13 +159,13 @@ impl Node {
     async fn make_snapshot(self: &Arc<Self>, fs: FsId, wanted: Wanted) -> Outcome<Snapshot> {
         let (node, (sender, receiver)) = (self.clone(), tokio::sync::oneshot::channel());
         self.spawn(async move {
-            let made = node.try_cuts(fs, &wanted, &|| !sender.is_closed()).await;
+            let made = node.try_snapshots(fs, &wanted, &|| !sender.is_closed()).await;
             _ = sender.send(made);
         });
         receiver.await.context(|| "the daemon is stopping".into())?
     }
 
-    async fn try_cuts(&self, fs: FsId, wanted: &Wanted, is_wanted: &(dyn Fn() -> bool + Sync)) -> Outcome<Snapshot> {
+    async fn try_snapshots(&self, fs: FsId, wanted: &Wanted, is_wanted: &(dyn Fn() -> bool + Sync)) -> Outcome<Snapshot> {
         let (title, mut began) = (&wanted.title, Instant::now());
         let is_own = |made: &&Snapshot| (&made.title.name, made.title.uuid) == (&title.name, title.uuid);
         let mut attempts = 0;
@@ -179,14 +179,14 @@ impl Node {
                 (began, attempts) = (Instant::now(), 0);
             }
             self.config().admit_snapshot(fs, title, wanted.expiry).map_err(Failure::new)?;
-            let tried = self.try_cut(fs, wanted).await;
+            let tried = self.try_snapshot(fs, wanted).await;
             let config = self.config();
             if let Some(made) = config.snapshots_of(fs).all.iter().find(is_own) {
                 // A program on another node may look for it as soon as the command returns.
                 self.spread_revision(&config, fs).await;
                 return Ok(made.clone());
             }
-            // One long drain may use up the time, and another cut may then come first.
+            // One long drain may use up the time, and another snapshot point may then come first.
             attempts += 1;
             if began.elapsed() > TRYING_MAX && self.sld.awaited().is_none() && (tried.is_err() || attempts >= ATTEMPTS_MIN) {
                 let why =
@@ -198,14 +198,14 @@ impl Node {
     }
 
     /// Only the configuration tells whether the attempt has made the snapshot.
-    async fn try_cut(&self, fs: FsId, wanted: &Wanted) -> Outcome<()> {
+    async fn try_snapshot(&self, fs: FsId, wanted: &Wanted) -> Outcome<()> {
         let ready = || {
             let view = self.cluster.view().borrow().clone();
             obstacle(&view, fs).map_or_else(|| Ok(view.config.clone()), |why| Err(Failure::new(why)))
         };
         // Each request keeps the quick nodes ready, too.
         let began = Instant::now();
-        while let Err(slow) = self.step(&*ready()?, CutStep::Prepare(fs), HOLD_MAX).await {
+        while let Err(slow) = self.step(&*ready()?, SnapshotStep::Prepare(fs), HOLD_MAX).await {
             if began.elapsed() > DRAIN_MAX {
                 return Err(slow);
             }
@@ -218,7 +218,7 @@ impl Node {
         }
         let attempt = config.attempt(fs);
         let taken = async {
-            let counter = self.step(&config, CutStep::Hold(fs, attempt), HOLD_MAX).await?;
+            let counter = self.step(&config, SnapshotStep::Hold(fs, attempt), HOLD_MAX).await?;
             let (title, quota_file) =
                 (Title { taken: self.wall_seconds(), ..wanted.title.clone() }, wanted.quota_file.map(|ino| ino.0));
             if config.level < Level::HOLDS {
@@ -236,7 +236,7 @@ impl Node {
 
     /// Waits until the nodes know the snapshots of a configuration, but not long for a silent one.
     pub(crate) async fn spread_revision(&self, config: &Config, fs: FsId) {
-        let _ = self.step(config, CutStep::CatchUp(fs, config.snapshots_of(fs).revision), NEWS_TIME_MAX).await;
+        let _ = self.step(config, SnapshotStep::CatchUp(fs, config.snapshots_of(fs).revision), NEWS_TIME_MAX).await;
     }
 
     async fn until_ended(&self, fs: FsId, attempt: Attempt) {
@@ -244,9 +244,9 @@ impl Node {
     }
 
     /// Makes all nodes of a configuration take a step. Returns the highest of their clocks.
-    async fn step(&self, config: &Config, step: CutStep, limit: Duration) -> Outcome<u64> {
+    async fn step(&self, config: &Config, step: SnapshotStep, limit: Duration) -> Outcome<u64> {
         let nodes = Vec::from_iter(config.up());
-        let replies = self.ask_within::<CutReply>(&nodes, step, limit).await;
+        let replies = self.ask_within::<SnapshotReply>(&nodes, step, limit).await;
         let clock_of = |node: &NodeId| {
             let clock = replies.get(node).and_then(|reply| reply.clock);
             clock.ok_or_else(|| Failure::new(format!("node {} has not flushed in time", node_name(config, *node))))
@@ -254,15 +254,15 @@ impl Node {
         nodes.iter().try_fold(0, |highest, node| Ok(clock_of(node)?.max(highest)))
     }
 
-    /// Takes a step for a coordinator. This opens the disk, so the gate also binds a later mount.
-    pub(crate) fn take_step(&self, step: CutStep) -> BoxFuture<'static, CutReply> {
-        let (CutStep::Prepare(fs) | CutStep::Hold(fs, _) | CutStep::CatchUp(fs, _)) = step;
+    /// Takes a step for a coordinator. This opens the disk, so the commit barrier also binds a later mount.
+    pub(crate) fn take_step(&self, step: SnapshotStep) -> BoxFuture<'static, SnapshotReply> {
+        let (SnapshotStep::Prepare(fs) | SnapshotStep::Hold(fs, _) | SnapshotStep::CatchUp(fs, _)) = step;
         let disk = self.config().filesystems.contains_key(&fs).then(|| self.sld.disk(fs));
         let clock = async move {
             match step {
-                CutStep::Prepare(_) => disk?.prepare_snapshot().await.then_some(0),
-                CutStep::Hold(_, attempt) => disk?.hold_for_snapshot(attempt).await,
-                CutStep::CatchUp(_, revision) => disk?.catch_up(revision).await.then_some(0),
+                SnapshotStep::Prepare(_) => disk?.prepare_snapshot().await.then_some(0),
+                SnapshotStep::Hold(_, attempt) => disk?.hold_for_snapshot(attempt).await,
+                SnapshotStep::CatchUp(_, revision) => disk?.catch_up(revision).await.then_some(0),
             }
         };
         let view = self.cluster.view();
@@ -270,7 +270,7 @@ impl Node {
             // The coordinator has given up by then.
             let clock = timeout(FLUSH_MAX, clock).await.ok().flatten();
             // A new daemon cannot flush the writes of its predecessor. Only the recovery of the next epoch settles them.
-            CutReply { clock: clock.filter(|_| view.borrow().member) }
+            SnapshotReply { clock: clock.filter(|_| view.borrow().member) }
         })
     }
 
@@ -303,14 +303,14 @@ impl Node {
     pub(crate) async fn free_deleted(&self, name: &str, progress: Progress<'_>) -> Outcome<u64> {
         let (id, fs) = self.filesystem(name).await?;
         obstacle(&self.cluster.view().borrow(), id).map_or(Ok(()), |why| Err(Failure::new(why)))?;
-        let _turn = Task::Expiry.turn(id, &fs, progress).await?;
+        let _lock = Task::Expiry.task_lock(id, &fs, progress).await?;
         let config = self.config();
         let snapshots = config.snapshots_of(id);
         let Some(counter) = snapshots.unswept else { return Ok(0) };
         if !config.suspects(id).is_empty() {
             bail!("the repair after the accepted loss must end first");
         }
-        self.step(&config, CutStep::CatchUp(id, snapshots.revision), FLUSH_MAX).await?;
+        self.step(&config, SnapshotStep::CatchUp(id, snapshots.revision), FLUSH_MAX).await?;
         let are_all_up = config.up().len() == config.nodes.len();
         let skipped = fs
             .for_purpose(Purpose::Upkeep)

@@ -189,7 +189,7 @@ impl Node {
             }
             let has_waste = |disk| view.config.serves(disk) && view.config.disks.get(&disk).is_some_and(|d| !d.waste.is_empty());
             if disks.iter().any(|disk| has_waste(disk.disk)) {
-                add(Waiter::Clearing, Awaited::Itself, backlog.cleared);
+                add(Waiter::Zeroing, Awaited::Itself, backlog.cleared);
             }
             let known = self.stalls.0.lock();
             for other in view.config.up().into_iter().filter(|other| *other != view.me) {

@@ -106,7 +106,7 @@ impl Node {
             started: cluster.now(),
             was_member: AtomicBool::new(false),
             disk_errors: Mutex::default(),
-            state_lacks_room: Mutex::default(),
+            state_lacks_space: Mutex::default(),
             ending: watch::Sender::new(false),
             open: Mutex::default(),
             collector: Arc::default(),

@@ -121,7 +121,7 @@ impl Node {
             }
             let (take, mut after) = (command(id, TenancyCommand::Take(project, new.clone())), (*config).clone());
             after.apply(&take);
-            if !self.has_room_for(&after).await && self.has_room_for(&config).await {
+            if !self.has_space_for(&after).await && self.has_space_for(&config).await {
                 bail!(
                     "the disks have no room for a further tenancy in their copy of the configuration; use disks of 4 GiB or more"
                 );

@@ -14,7 +14,7 @@ const LOOK: Duration = Duration::from_secs(2);
 pub(crate) enum Wait {
     /// It holds up all that needs the cluster.
     Majority,
-    /// It holds up only cuts and upkeep.
+    /// It holds up only snapshot points and upkeep.
     Absent { node: String, left: Duration },
 }
 

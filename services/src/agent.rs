@@ -5,7 +5,7 @@
 //! - When the node loses its locks, its keepers and their programs are killed before any call of theirs can continue.
 //! - No lock is taken or released while the daemon hands its locks to the next one.
 //!
-//! Excludes: one seat's term (`seat`), and the commands (`admin`).
+//! Excludes: one seat's term (`group`), and the commands (`admin`).
 
 use crate::calls::Calls;
 use crate::groups::catalog::{Service, Term};
@@ -215,7 +215,7 @@ impl Services {
                     }
                     Question::Outsider(name) => {
                         let world = this.world.borrow().clone()?;
-                        let service = world.catalog.get(&name).filter(|own| this.seats.borrow().contains_key(&own.seat))?;
+                        let service = world.catalog.get(&name).filter(|own| this.seats.borrow().contains_key(&own.group))?;
                         let dirs = world.dirs_on(&this.machine.means(), service);
                         this.machine.outsider(service.spec.unit.clone(), dirs).await.map(Into::into)
                     }
@@ -232,27 +232,27 @@ impl Services {
 
     fn strike_all(&self) {
         let seats: Vec<Name> = self.seats.borrow().keys().cloned().collect();
-        seats.iter().for_each(|seat| self.machine.strike(seat));
+        seats.iter().for_each(|group| self.machine.strike(group));
     }
 
     /// Continues the seats whose locks this daemon has inherited, and kills the programs of all others. Serve no mount before this
     /// has returned. `has_locks`: see [`crate::has_seats`].
     pub async fn resume(self: &Arc<Self>, has_locks: bool) {
         let left = self.machine.leftovers();
-        self.seats.send_modify(|seats| seats.extend(left.iter().map(|seat| (seat.clone(), Stage::Passing))));
+        self.seats.send_modify(|seats| seats.extend(left.iter().map(|group| (group.clone(), Stage::Passing))));
         if has_locks {
             let _ = self.node.cluster().view().wait_for(|view| is_recovered(view)).await;
         }
         let life = lock::life(&self.node);
-        for seat in &left {
-            let life = life.filter(|life| Lock::of(seat).is_held(&self.node, *life));
+        for group in &left {
+            let life = life.filter(|life| Lock::of(group).is_held(&self.node, *life));
             match life {
-                Some(_) => self.set_stage(seat, Stage::Held),
-                None => self.machine.strike(seat),
+                Some(_) => self.set_stage(group, Stage::Held),
+                None => self.machine.strike(group),
             }
-            self.node.spawn(self.clone().continue_seat(seat.clone(), life));
+            self.node.spawn(self.clone().continue_seat(group.clone(), life));
         }
-        for lock in Lock::all(&self.node).into_iter().filter(|lock| left.iter().all(|seat| Lock::of(seat) != *lock)) {
+        for lock in Lock::all(&self.node).into_iter().filter(|lock| left.iter().all(|group| Lock::of(group) != *lock)) {
             lock.release(&self.node).await;
         }
         self.plans.send_modify(|plans| plans.has_resumed = true);
@@ -328,8 +328,8 @@ impl Services {
         *last = (Survey { edition: world.catalog.edition, ..found.unwrap_or_else(|_| last.0.clone()) }, now);
     }
 
-    pub(crate) fn set_stage(&self, seat: &Name, stage: Stage) {
-        self.seats.send_if_modified(|seats| seats.insert(seat.clone(), stage) != Some(stage));
+    pub(crate) fn set_stage(&self, group: &Name, stage: Stage) {
+        self.seats.send_if_modified(|seats| seats.insert(group.clone(), stage) != Some(stage));
     }
 
     /// Reads the state.
@@ -457,15 +457,15 @@ impl Services {
     /// `free` remembers since when this node has been a candidate for a seat, and after which term.
     fn take_seats(self: &Arc<Self>, world: &World, unrehearsed: &BTreeSet<Name>, free: &mut BTreeMap<(Name, Term), Instant>) {
         let (now, before) = (self.node.cluster().now(), std::mem::take(free));
-        for (seat, wait) in world.place(self.node.cluster().local()) {
-            let key = (seat.clone(), world.records.get(&seat).map(|record| record.term).unwrap_or_default());
+        for (group, wait) in world.place(self.node.cluster().local()) {
+            let key = (group.clone(), world.records.get(&group).map(|record| record.term).unwrap_or_default());
             let since = before.get(&key).copied().unwrap_or(now);
-            let is_busy = self.seats.borrow().contains_key(&seat) || self.plans.borrow().closes;
-            let wait = if unrehearsed.contains(&seat) { wait.max(rehearsal::TIME_MAX) } else { wait };
+            let is_busy = self.seats.borrow().contains_key(&group) || self.plans.borrow().closes;
+            let wait = if unrehearsed.contains(&group) { wait.max(rehearsal::TIME_MAX) } else { wait };
             if now.since(since) >= wait && !is_busy {
-                self.set_stage(&seat, Stage::Passing);
-                let resident = world.catalog.get(&seat).filter(|service| service.is_resident()).cloned();
-                self.node.spawn(self.clone().take_seat(seat, key.1, resident));
+                self.set_stage(&group, Stage::Passing);
+                let resident = world.catalog.get(&group).filter(|service| service.is_resident()).cloned();
+                self.node.spawn(self.clone().take_seat(group, key.1, resident));
             }
             free.insert(key, since);
         }
@@ -539,8 +539,8 @@ impl Services {
             () = is_alone => {}
         }
         let left: Vec<Name> = self.seats.borrow().keys().cloned().collect();
-        for seat in &left {
-            self.machine.clear(seat).await;
+        for group in &left {
+            self.machine.clear(group).await;
         }
     }
 
@@ -550,9 +550,9 @@ impl Services {
         while let Ok(Ok(world)) = timeout(OFFER_TIME_MAX, self.refresh()).await {
             let mut others = world.holders.iter().filter(|(_, (node, _))| *node != self.node.cluster().local()).peekable();
             let may_stop = others.peek().is_some() && began.elapsed() < CLOSE_NEWS;
-            let stops = others.any(|(seat, (node, _))| {
+            let stops = others.any(|(group, (node, _))| {
                 world.offers.get(node).is_some_and(Offer::is_stopping)
-                    || world.live(seat).is_some_and(|record| record.progress.is_leaving)
+                    || world.live(group).is_some_and(|record| record.progress.is_leaving)
             });
             if !may_stop && !stops {
                 return;

@@ -44,17 +44,14 @@ const WAITING_BYTES: (usize, usize) = (256 << 20, 1 << 10);
 #[derive(Debug, Serialize, Deserialize)]
 enum Note {
     Call {
-        seat: Name,
+        #[serde(rename = "seat")]
+        group: Name,
         term: Term,
         ticket: Ticket,
         body: Bytes,
     },
     /// Without a body, the node does not serve this term.
-    Answer {
-        term: Term,
-        ticket: Ticket,
-        body: Option<Bytes>,
-    },
+    Answer { term: Term, ticket: Ticket, body: Option<Bytes> },
 }
 
 /// The place of a seat, as far as this node knows.
@@ -108,14 +105,14 @@ pub(crate) struct Calls {
 
 impl Line {
     /// Makes another attempt for each call that `is_due`.
-    fn attempt(&mut self, seat: &Name, caller: Caller, from: u64, is_due: impl Fn(&Pending) -> bool) -> Vec<(NodeId, Note)> {
+    fn attempt(&mut self, group: &Name, caller: Caller, from: u64, is_due: impl Fn(&Pending) -> bool) -> Vec<(NodeId, Note)> {
         let (Some((node, term)), Some(&floor)) = (self.route.owner, self.pending.keys().next()) else { return Vec::new() };
         let due = self.pending.range_mut(from..).filter(|(_, call)| is_due(call) && call.term <= Some(term));
         let note = |(&number, call): (&u64, &mut Pending)| {
             let pause = if call.term == Some(term) { call.pause } else { LATER };
             (call.term, call.repeat_at, call.pause) =
                 (Some(term), Instant::now() + pause, pause.saturating_mul(2).min(8 * LATER));
-            (node, Note::Call { seat: seat.clone(), term, ticket: Ticket { caller, number, floor }, body: call.body.clone() })
+            (node, Note::Call { group: group.clone(), term, ticket: Ticket { caller, number, floor }, body: call.body.clone() })
         };
         due.map(note).collect()
     }
@@ -147,11 +144,11 @@ impl Calls {
     /// Sets the seats that this node may call. The calls to all others fail.
     pub(crate) fn route(self: &Arc<Self>, routes: BTreeMap<Name, Route>) {
         let (mut state, mut notes) = (self.state.lock(), Vec::new());
-        state.lines.retain(|seat, line| routes.get(seat).is_some_and(|route| route.born == line.route.born));
-        for (seat, route) in routes {
-            let line = state.lines.entry(seat.clone()).or_insert(Line { route, pending: BTreeMap::new() });
+        state.lines.retain(|group, line| routes.get(group).is_some_and(|route| route.born == line.route.born));
+        for (group, route) in routes {
+            let line = state.lines.entry(group.clone()).or_insert(Line { route, pending: BTreeMap::new() });
             if std::mem::replace(&mut line.route, route) != route && !line.pending.is_empty() {
-                notes.extend(line.attempt(&seat, self.caller(), 0, |_| true));
+                notes.extend(line.attempt(&group, self.caller(), 0, |_| true));
             }
         }
         drop(state);
@@ -159,22 +156,22 @@ impl Calls {
     }
 
     /// Returns the owner's answer. `None` if the seat is gone, or no answer comes in time. The call may have had its effect then.
-    pub(crate) async fn call(self: &Arc<Self>, seat: &Name, born: Edition, body: Bytes, patience: Duration) -> Option<Bytes> {
+    pub(crate) async fn call(self: &Arc<Self>, group: &Name, born: Edition, body: Bytes, patience: Duration) -> Option<Bytes> {
         let ((done, answer), now) = (oneshot::channel(), Instant::now());
-        let owner = || Some(self.state.lock().lines.get(seat)?.route.owner?.0);
+        let owner = || Some(self.state.lock().lines.get(group)?.route.owner?.0);
         while owner().is_some_and(|node| !self.has_space(node)) && now.elapsed() < patience {
             sleep(ROOM_AGAIN).await;
         }
         let notes = {
             let State { lines, last_number, is_ticking } = &mut *self.state.lock();
-            let line = lines.get_mut(seat).filter(|line| line.route.born == born)?;
+            let line = lines.get_mut(group).filter(|line| line.route.born == born)?;
             *last_number += 1;
             let call = Pending { body, done, term: None, repeat_at: now, pause: LATER, give_up_at: now + patience };
             line.pending.insert(*last_number, call);
             if !std::mem::replace(is_ticking, true) {
                 self.node.spawn(self.clone().tick());
             }
-            line.attempt(seat, self.caller(), *last_number, |_| true)
+            line.attempt(group, self.caller(), *last_number, |_| true)
         };
         notes.into_iter().for_each(|(node, note)| self.send(node, note));
         answer.await.ok()
@@ -185,9 +182,9 @@ impl Calls {
         loop {
             sleep(SOON).await;
             let (now, mut notes, mut state) = (Instant::now(), Vec::new(), self.state.lock());
-            for (seat, line) in &mut state.lines {
+            for (group, line) in &mut state.lines {
                 line.pending.retain(|_, call| now < call.give_up_at && !call.done.is_closed());
-                notes.extend(line.attempt(seat, self.caller(), 0, |call| call.repeat_at <= now));
+                notes.extend(line.attempt(group, self.caller(), 0, |call| call.repeat_at <= now));
             }
             state.is_ticking = state.lines.values().any(|line| !line.pending.is_empty());
             if !state.is_ticking {
@@ -199,10 +196,10 @@ impl Calls {
     }
 
     /// Receives the calls for a term of a seat, until the result is dropped.
-    pub(crate) fn open(&self, seat: &Name, term: Term) -> mpsc::UnboundedReceiver<Incoming> {
+    pub(crate) fn open(&self, group: &Name, term: Term) -> mpsc::UnboundedReceiver<Incoming> {
         let ((sender, inbox), mut inboxes) = (mpsc::unbounded_channel(), self.inboxes.lock());
         inboxes.retain(|_, (_, sender)| !sender.is_closed());
-        inboxes.insert(seat.clone(), (term, sender));
+        inboxes.insert(group.clone(), (term, sender));
         inbox
     }
 
@@ -221,12 +218,12 @@ impl Calls {
 
     fn receive(self: &Arc<Self>, note: Note) {
         match note {
-            Note::Call { seat, term, ticket, body } => {
+            Note::Call { group, term, ticket, body } => {
                 let bytes = u32::try_from(body.len() + WAITING_BYTES.1).unwrap_or(u32::MAX);
                 let Ok(_room) = self.free_space.clone().try_acquire_many_owned(bytes) else { return };
                 let call = Incoming { ticket, body, term, _room };
                 let is_taken =
-                    self.inboxes.lock().get(&seat).is_some_and(|(own, inbox)| *own == term && inbox.send(call).is_ok());
+                    self.inboxes.lock().get(&group).is_some_and(|(own, inbox)| *own == term && inbox.send(call).is_ok());
                 if !is_taken {
                     self.send(ticket.caller.node, Note::Answer { term, ticket, body: None });
                 }

@@ -8,8 +8,8 @@ impl World {
     /// `held` are the node's seats.
     fn ends_without(&self, held: &[Name], (before, after): (&Means, &Means)) -> Vec<String> {
         let is_allowed = |means: &Means, service: &Service| means.allows(service.spec.needs_consent_for());
-        let ending = held.iter().flat_map(|seat| {
-            let running = self.catalog.active(seat).take_while(|service| is_allowed(before, service));
+        let ending = held.iter().flat_map(|group| {
+            let running = self.catalog.active(group).take_while(|service| is_allowed(before, service));
             running.skip_while(|service| is_allowed(after, service)).map(Service::title)
         });
         let staying = self.catalog.doors(after);
@@ -25,7 +25,7 @@ impl Services {
         let means = (&self.machine.means(), &Means { allowed, ..Means::default() });
         match self.world.borrow().as_ref() {
             Some(world) => world.ends_without(&held, means),
-            None => held.iter().map(|seat| format!("service {seat}")).collect(),
+            None => held.iter().map(|group| format!("service {group}")).collect(),
         }
     }
 }

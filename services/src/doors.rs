@@ -73,7 +73,7 @@ pub(crate) struct Listeners {
 impl World {
     /// The seats that take calls.
     pub(crate) fn routes(&self) -> BTreeMap<Name, Route> {
-        let route = |service: &Service| Route { born: service.born, owner: self.holders.get(&service.seat).copied() };
+        let route = |service: &Service| Route { born: service.born, owner: self.holders.get(&service.group).copied() };
         let called = self.catalog.services.iter().filter(|service| service.kind() != SeatKind::Program);
         called.map(|service| (service.name.clone(), route(service))).collect()
     }

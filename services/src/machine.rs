@@ -261,10 +261,10 @@ pub trait Machine: Send + Sync {
     fn leftovers(&self) -> Vec<Name>;
 
     /// Starts a keeper.
-    fn start(&self, seat: &Name) -> BoxFuture<'_, Result<Link, String>>;
+    fn start(&self, group: &Name) -> BoxFuture<'_, Result<Link, String>>;
 
     /// Connects to the keeper of an earlier daemon.
-    fn connect(&self, seat: &Name) -> BoxFuture<'_, Result<Link, String>>;
+    fn connect(&self, group: &Name) -> BoxFuture<'_, Result<Link, String>>;
 
     /// Connects to the cell of a service, if it has one now.
     fn attach(&self, _service: &Name) -> BoxFuture<'_, Option<Pipe>> {
@@ -272,10 +272,10 @@ pub trait Machine: Send + Sync {
     }
 
     /// Kills a seat's keeper and its programs. When this returns, each of them has the signal. It must not wait for the cluster.
-    fn strike(&self, seat: &Name);
+    fn strike(&self, group: &Name);
 
     /// Strikes, and removes whatever a seat has left. Returns false if a process is still there.
-    fn clear(&self, seat: &Name) -> BoxFuture<'_, bool>;
+    fn clear(&self, group: &Name) -> BoxFuture<'_, bool>;
 
     /// Reads a service's output on this machine.
     fn log(&self, service: &Name, part: Part) -> BoxFuture<'_, Excerpt>;

@@ -189,7 +189,7 @@ fn run_hooks(commands: &Commands, running: &Running) {
 async fn follow_space(node: Weak<Node>, mut lacks_space: cluster::watch::Receiver<Option<String>>) {
     while lacks_space.changed().await.is_ok() {
         let Some(node) = node.upgrade() else { return };
-        node.state_lacks_room(lacks_space.borrow_and_update().clone());
+        node.state_lacks_space(lacks_space.borrow_and_update().clone());
     }
 }
 
@@ -231,7 +231,7 @@ fn join_tokens(running: Arc<Running>) -> JoinTokens {
 fn restore(commands: &Commands, settings: &Settings, Left { handed, held, opens, had_locks, had_seats }: Left) -> AbortHandle {
     let (mounts, services, calls) = (commands.mounts.clone(), commands.services.clone(), commands.node.sld().calls().clone());
     mounts.note_holders(&handed, &held);
-    let restarts = units::restart_barred(settings.clone(), mounts.bars.clone(), commands.node.events().clone());
+    let restarts = units::restart_barred(settings.clone(), mounts.blocklist.clone(), commands.node.events().clone());
     let task = tokio::spawn(async move {
         // Programs wait in the kernel meanwhile, where nothing else can see them.
         let restoring = Box::pin(async {

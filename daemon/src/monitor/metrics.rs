@@ -94,12 +94,12 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
         out.gauge("disk_allocated_bytes", "The space that file systems have taken.", &labels, disk.used_bytes);
     }
     for service in &status.services {
-        let labels @ [_, name, _] = [cluster, ("name", &service.name), ("seat", &service.seat)];
-        let own = service.partitions.is_empty().then_some((&service.seat, &service.node, service.state));
-        for (seat, node, state) in
-            own.into_iter().chain(service.partitions.iter().map(|part| (&part.seat, &part.node, part.state)))
+        let labels @ [_, name, _] = [cluster, ("name", &service.name), ("seat", &service.group)];
+        let own = service.partitions.is_empty().then_some((&service.group, &service.node, service.state));
+        for (group, node, state) in
+            own.into_iter().chain(service.partitions.iter().map(|part| (&part.group, &part.node, part.state)))
         {
-            let labels = [cluster, name, ("seat", seat), ("node", node.as_deref().unwrap_or_default())];
+            let labels = [cluster, name, ("seat", group), ("node", node.as_deref().unwrap_or_default())];
             out.gauge("seat_up", "Whether the service is ready.", &labels, state == ServiceState::Running);
         }
         if let Some(count) = service.disagreements {
@@ -108,7 +108,7 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
             out.counter("troupe_disagreements_total", "The calls on which members have disagreed.", &labels, count);
         }
         for part in &service.partitions {
-            let labels = [cluster, name, ("seat", &part.seat)];
+            let labels = [cluster, name, ("seat", &part.group)];
             out.gauge("kv_keys", "The keys of the partition.", &labels, part.keys);
             out.gauge("kv_bytes", "The memory of these keys.", &labels, part.bytes);
             out.gauge("kv_max_bytes", "The memory at which the partition refuses to grow.", &labels, part.max_bytes);

@@ -17,7 +17,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(4);
 
 impl Mounts {
     fn broken(&self, more: bool) -> Broken {
-        let ((programs, refused_groups), tenancies) = (self.bars.broken(), self.node.fenced_tenancies());
+        let ((programs, refused_groups), tenancies) = (self.blocklist.broken(), self.node.fenced_tenancies());
         let state = self.state.lock();
         let mounts = state.live.values().map(|(mount, _)| LiveMount {
             fs: mount.source().fs.to_owned(),

@@ -6,8 +6,8 @@
 
 pub mod anchor;
 pub mod attacher;
-mod bars;
 pub mod binds;
+mod blocklist;
 mod broken;
 mod crash;
 pub(crate) mod descriptors;
@@ -26,7 +26,7 @@ pub mod table;
 pub mod utab;
 mod writable;
 
-pub(crate) use bars::MountBars;
+pub(crate) use blocklist::MountBars;
 pub(super) use crash::Held;
 pub(super) use record::Record;
 pub use record::{are_left, take_away};
@@ -58,7 +58,7 @@ pub struct Mounts {
     state: Mutex<State>,
     holds: Arc<tokio::sync::Mutex<BTreeMap<u64, holds::Hold>>>,
     servers: tokio::sync::Mutex<VecMap<FsId, Arc<Server>>>,
-    pub(crate) bars: Arc<MountBars>,
+    pub(crate) blocklist: Arc<MountBars>,
     detached: Mutex<writable::Detached>,
 }
 
@@ -80,9 +80,9 @@ struct State {
 impl Mounts {
     /// Starts without mounts. The record is kept in the state directory.
     pub fn new(node: Arc<Node>, settings: &Settings, holders: MountHolders) -> Arc<Mounts> {
-        let bars = Arc::new(MountBars::default());
-        node.set_bars(Arc::<MountBars>::downgrade(&bars));
-        node.spawn(bars.clone().follow());
+        let blocklist = Arc::new(MountBars::default());
+        node.set_blocklist(Arc::<MountBars>::downgrade(&blocklist));
+        node.spawn(blocklist.clone().follow());
         Arc::new(Mounts {
             node,
             holders,
@@ -93,7 +93,7 @@ impl Mounts {
             state: Mutex::default(),
             holds: Arc::default(),
             servers: tokio::sync::Mutex::default(),
-            bars,
+            blocklist,
             detached: Mutex::default(),
         })
     }

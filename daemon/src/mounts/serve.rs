@@ -132,9 +132,9 @@ impl Mounts {
             return Err(failure);
         }
         if continues {
-            self.bars.lost();
+            self.blocklist.lost();
             // The mount does not know the units of inherited handles. So the search must see a program before its first error.
-            let _ = tokio::time::timeout(SEARCH_TIME_MAX, self.bars.clone().search()).await;
+            let _ = tokio::time::timeout(SEARCH_TIME_MAX, self.blocklist.clone().search()).await;
         }
         let (mut holds, mut delay) = (self.holds().await, Some(delay));
         if let Some(hidden_root) = hidden_root {

@@ -26,12 +26,12 @@ impl Mounts {
         }
         let (node, runtime) = (Arc::downgrade(&self.node), Handle::current());
         let server = Arc::new(Server::new(fs));
-        self.bars.add(&name, &server);
-        let bars = Arc::downgrade(&self.bars);
+        self.blocklist.add(&name, &server);
+        let blocklist = Arc::downgrade(&self.blocklist);
         server.on_loss(Box::new(move |lost| {
             // Any thread may report a loss.
             let _runtime = runtime.enter();
-            bars.upgrade().iter().for_each(|bars| bars.lost());
+            blocklist.upgrade().iter().for_each(|blocklist| blocklist.lost());
             node.upgrade().iter().for_each(|node| tell(node, &name, &lost));
         }));
         servers.insert(id, server.clone());

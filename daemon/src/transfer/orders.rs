@@ -284,7 +284,7 @@ impl Commands {
         }
         self.node.require(Level::SNAPSHOTS).await?;
         // The timetable must not begin the first run, if that is a special one.
-        let turn = if wish.start == Start::Plain { None } else { Some(fs.wait_for_turn(&target, meter).await?) };
+        let task_lock = if wish.start == Start::Plain { None } else { Some(fs.wait_for_turn(&target, meter).await?) };
         route.record_consent(&settings)?;
         let every = duration(replica.every);
         if self.node.config().level >= Level::HOLDS {
@@ -292,7 +292,7 @@ impl Commands {
         } else {
             fs.change(SnapshotCommand::Replicate(target.clone(), Some(replica))).await?;
         }
-        if turn.is_some() {
+        if task_lock.is_some() {
             let urge = if wish.start == Start::Adopt { Urge::Repair } else { Urge::Force };
             notes.push(Box::pin(self.replicate(fs, &target, urge, meter)).await?);
         }

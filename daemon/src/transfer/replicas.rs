@@ -30,7 +30,7 @@ const LOOK: Duration = Duration::from_secs(1);
 /// The longest pause after a failed run.
 const RETRY_MAX: Duration = Duration::from_secs(60);
 /// How long a node waits for the token of a target at a time.
-const TURN_TIME_MAX: Duration = Duration::from_secs(2);
+const LOCK_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The time of the next run. `at` is a time of day at which runs are due.
 fn due(replica: &Replica, at: Option<&TimeOfDay>) -> Option<u64> {
@@ -86,18 +86,18 @@ pub(super) fn status(node: &Node) -> Vec<ReplicaStatus> {
 
 impl Opened {
     /// Takes the token of a target, unless another run has it.
-    async fn turn(&self, target: &str) -> Outcome<Option<sld::TokenSet>> {
+    async fn task_lock(&self, target: &str) -> Outcome<Option<sld::TokenSet>> {
         let [a, b, c, ..] = *blake3::hash(target.as_bytes()).as_bytes();
         // The other tasks have small numbers.
-        let turn = [(ObjectId::Task(self.id.0, u32::from_le_bytes([a, b, c, 1])), Mode::Exclusive)];
-        let tokens = tokio::time::timeout(TURN_TIME_MAX, self.fs.disk().acquire(&turn)).await.ok().transpose();
+        let task_lock = [(ObjectId::Task(self.id.0, u32::from_le_bytes([a, b, c, 1])), Mode::Exclusive)];
+        let tokens = tokio::time::timeout(LOCK_TIME_MAX, self.fs.disk().acquire(&task_lock)).await.ok().transpose();
         tokens.context(|| "cannot start the replication".into())
     }
 
     pub(super) async fn wait_for_turn(&self, target: &str, meter: &Meter) -> Outcome<sld::TokenSet> {
         loop {
-            if let Some(turn) = self.turn(target).await? {
-                return Ok(turn);
+            if let Some(task_lock) = self.task_lock(target).await? {
+                return Ok(task_lock);
             }
             meter.set("waiting for another run", 0, 0);
         }
@@ -179,13 +179,13 @@ impl Commands {
 
     pub(super) async fn replicate_now(&self, fs: &Opened, target: &str, urge: Urge, meter: &Meter) -> Outcome<String> {
         self.runner(fs, target, urge, meter)?;
-        let _turn = fs.wait_for_turn(target, meter).await?;
+        let _lock = fs.wait_for_turn(target, meter).await?;
         self.replicate(fs, target, urge, meter).await
     }
 
     /// Compares a copy with its snapshot, and records what differs.
     pub(super) async fn verify_now(&self, fs: &Opened, target: &str, meter: &Meter) -> Outcome<Flaws> {
-        let (runner, _turn) = (self.runner(fs, target, Urge::Command, meter)?, fs.wait_for_turn(target, meter).await?);
+        let (runner, _lock) = (self.runner(fs, target, Urge::Command, meter)?, fs.wait_for_turn(target, meter).await?);
         let flaws =
             runner.verify().await.map_err(|why| Failure::new(format!("cannot compare {target} with {}: {why}", fs.name)))?;
         fs.record_flaws(target, &flaws).await.map(|_| flaws)
@@ -196,7 +196,7 @@ impl Commands {
             Ok(fs) => (fs, Meter::default()),
             Err(why) => return Err(self.record_failure((id, name), target, why).await),
         };
-        let _turn = fs.turn(target).await?.ok_or_else(|| Failure::new("another run has not ended"))?;
+        let _lock = fs.task_lock(target).await?.ok_or_else(|| Failure::new("another run has not ended"))?;
         let ((replica, ReplicaOptions { at, .. }), now) = (fs.replica(target)?, now(&self.node));
         let why = match self.runner(&fs, target, Urge::Timetable, &meter).map(drop) {
             _ if due_in(&replica, at.as_ref(), now) > 0 => return Ok(()),

@@ -89,7 +89,7 @@ impl Systemd for Machine {
 }
 
 /// Restarts barred units until the daemon stops. Returns at once if the settings name none.
-pub(crate) async fn restart_barred(settings: Settings, bars: Arc<MountBars>, events: Arc<EventLog>) {
+pub(crate) async fn restart_barred(settings: Settings, blocklist: Arc<MountBars>, events: Arc<EventLog>) {
     if settings.restart_units.is_empty() || obstacle().is_some() {
         return;
     }
@@ -100,7 +100,7 @@ pub(crate) async fn restart_barred(settings: Settings, bars: Arc<MountBars>, eve
     let mut restarts = Restarts::new(settings.restart_units);
     restarts.add(Sightings { lost_at: Duration::ZERO, units: noted.clone() });
     loop {
-        restarts.add(bars.take_sightings());
+        restarts.add(blocklist.take_sightings());
         if restarts.is_busy() || !noted.is_empty() {
             let (file, events) = (file.clone(), events.clone());
             let step = tokio::task::spawn_blocking(move || {

@@ -52,7 +52,7 @@ impl Node {
     /// mirrors whose copies change, or `None` after a dry run.
     ///
     /// # Errors
-    /// If the cluster refuses the command, or has no room to carry it out.
+    /// If the cluster refuses the command, or has no space to carry it out.
     pub async fn change(self: &Arc<Self>, command: Command, how: How, answers: &Answers) -> Outcome<Option<VecSet<MirrorId>>> {
         let before = self.config();
         let Preview { after, mirrors } = planner::preview(&before, &command).map_err(Failure::new)?;

@@ -100,7 +100,7 @@ impl Node {
         if !is_met(&after) {
             let growth = plan(&after)?;
             after.apply(&growth);
-            self.require_room_for(&name, &self.config(), &after).await?;
+            self.require_space_for(&name, &self.config(), &after).await?;
         }
         if !dry_run {
             let node = self.clone();
@@ -132,8 +132,8 @@ impl Node {
     }
 
     /// Refuses a growth after which the configuration no longer fits on the disks.
-    async fn require_room_for(&self, name: &str, before: &Config, after: &Config) -> Outcome<()> {
-        if self.has_room_for(before).await && !self.has_room_for(after).await {
+    async fn require_space_for(&self, name: &str, before: &Config, after: &Config) -> Outcome<()> {
+        if self.has_space_for(before).await && !self.has_space_for(after).await {
             bail!(
                 "{name} cannot grow: it would have so many parts that the disks have no room for a copy of the configuration, which \
                  'pulsar salvage' needs. Grow by more at a time"
@@ -160,7 +160,7 @@ impl Node {
         if let Applied::Refused(why) = after.apply(&plan(&before)?) {
             return Err(Failure::new(refusal(name, why)));
         }
-        self.require_room_for(name, &before, &after).await?;
+        self.require_space_for(name, &before, &after).await?;
         if !dry_run {
             let (node, old_size) = (self.clone(), before.size_of(fs));
             in_full(async move { node.carry_out(plan, |config| config.size_of(fs) != old_size).await }).await?;

@@ -15,7 +15,7 @@ pub enum Space {
     Pooled(Option<u64>),
     /// It takes this much at once, or everything.
     Reserved(Option<u64>),
-    /// It takes everything except the room for a lost node's copies.
+    /// It takes everything except the space for a lost node's copies.
     WithSpare,
 }
 

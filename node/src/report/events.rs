@@ -34,7 +34,8 @@ pub enum Kind {
     /// A disk failed.
     DiskFault,
     /// The file system that holds a disk or a node's state is full, or has space again.
-    Room,
+    #[serde(rename = "room")]
+    Space,
     /// A copy is no longer current.
     CopyStale,
     /// A copy is being brought up to date.
@@ -269,7 +270,7 @@ impl EventLog {
 }
 
 /// The event text for running out of space, or for having space again.
-pub(crate) fn room_text(what: &str, lacks: Option<&str>) -> String {
+pub(crate) fn space_text(what: &str, lacks: Option<&str>) -> String {
     match lacks {
         Some(why) => {
             format!("{what} has no free space, so writes to it wait: {why}; free some space on the file system that holds it")

@@ -114,9 +114,9 @@ pub struct BlockedProgram {
     pub was_refused: bool,
 }
 
-/// The mounts of a node, which bar programs after a loss.
-pub trait Bars: Send + Sync {
-    /// The running programs that are barred from a file system. Must return at once.
+/// The mounts of a node, which block programs after a loss.
+pub trait Blocklist: Send + Sync {
+    /// The running programs that are blocked from a file system. Must return at once.
     fn blocked(&self, fs: &str) -> Vec<BlockedProgram>;
 
     /// Lets all programs continue. Must return at once.

@@ -73,7 +73,7 @@ pub struct SnapshotStatus {
     pub name: String,
     /// Its identity. A copy at another site has the same one.
     pub uuid: String,
-    /// The time of its cut, in seconds since 1970.
+    /// The time of its snapshot point, in seconds since 1970.
     pub taken: u64,
     /// The space that the deletion of this one alone would free.
     pub frees_bytes: Option<u64>,

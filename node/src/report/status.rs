@@ -18,7 +18,7 @@ mod snapshots;
 pub mod stalls;
 
 pub use super::states::{CopyState, DiskState, ServiceState, Standing};
-pub use blocked::BarStatus;
+pub use blocked::BlockedStatus;
 pub use services::{MemberStatus, PartitionStatus, ServiceKind, ServiceStatus};
 pub use snapshots::{ReplicaLag, SnapshotSummary};
 
@@ -69,7 +69,7 @@ pub struct Facts {
     /// The last loss of each node, unless it is acknowledged.
     pub losses: Vec<crate::report::losses::Loss>,
     /// The programs that the nodes' mounts refuse after a loss.
-    pub blocked: Vec<BarStatus>,
+    pub blocked: Vec<BlockedStatus>,
     /// The locations that are out of space: node, location, error.
     pub no_space: Vec<(NodeId, String, String)>,
     /// The stalls of all nodes.
@@ -378,7 +378,7 @@ pub struct Status {
     /// The programs that the nodes' mounts refuse after a loss.
     #[serde(default)]
     #[serde(rename = "barred")]
-    pub blocked: Vec<BarStatus>,
+    pub blocked: Vec<BlockedStatus>,
     /// Copies being brought up to date.
     pub resync: Vec<Resync>,
     /// Bytes of all disks together.
@@ -669,7 +669,7 @@ mod tests {
     }
 
     #[test]
-    fn too_little_room_is_only_advice() {
+    fn too_little_space_is_only_advice() {
         let status = assess(&view(three()), &Facts { unhealable: Some(vec![NodeId(2)]), ..facts() });
         assert!(status.worst() == Level::Ok && status.can_heal_node.unwrap().text.starts_with("not n2:"));
     }

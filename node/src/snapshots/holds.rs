@@ -69,7 +69,7 @@ impl Node {
 
     /// Makes the configuration show the guards of a file system.
     pub(super) async fn record_holds(&self, fs: FsId) {
-        let _turn = self.holds.recording.lock().await;
+        let _lock = self.holds.recording.lock().await;
         let view = self.cluster.view().borrow().clone();
         let (config, life) = (&view.config, view.config.life_of(view.me));
         let is_held =

@@ -94,7 +94,7 @@ impl Periods {
         for (period, kept) in Period::of(self.schedule) {
             let mut firsts = VecMap::new();
             taken.iter().for_each(|(number, time)| _ = firsts.entry(period.number(*time, &self.at)).or_insert(*number));
-            // The order of the cuts counts, because a clock may have been far ahead.
+            // The order of the snapshot points counts, because a clock may have been far ahead.
             VecSet::from_iter(firsts.into_values()).iter().rev().take(kept.into()).for_each(|first| _ = surplus.remove(first));
         }
         surplus

@@ -2,7 +2,7 @@
 //! once. So the reports of about a second become one event for each disk or file. Files are named by their paths.
 
 use crate::node::Node;
-use crate::report::events::{EventLog, Kind, News, room_text};
+use crate::report::events::{EventLog, Kind, News, space_text};
 use crate::report::names::show_path;
 use crate::report::resyncs::Resyncs;
 use cluster::config::Config;
@@ -178,7 +178,7 @@ fn tell(report: &MirrorEvent) -> Option<News> {
         }
         MirrorEvent::DiskFaulted { disk, why } => (Kind::DiskFault, true, format!("disk {disk} failed: {why}")),
         MirrorEvent::DiskSpace { disk, lacks } => {
-            (Kind::Room, lacks.is_some(), room_text(&format!("disk {disk}"), lacks.as_deref()))
+            (Kind::Space, lacks.is_some(), space_text(&format!("disk {disk}"), lacks.as_deref()))
         }
         MirrorEvent::DiskSilent { disk, silent: true } => {
             let effect = "the cluster continues without it, and uses it again once it responds";

@@ -44,12 +44,12 @@ impl Node {
             report.lines.splice(..0, repair::plan(name, &fs, &found).await);
             return Ok(report);
         }
-        let (epoch, _turn) = loop {
+        let (epoch, _lock) = loop {
             let epoch = self.until_copies_rest(id, name, answers).await?;
             // The collector would mistake inodes without an entry for lost ones.
-            match Collector::turn(&fs, id, name).await {
+            match Collector::task_lock(&fs, id, name).await {
                 Err(_) if !self.config().suspects(id).is_empty() => tell(answers)("waiting for the automatic repair", 0, 1),
-                turn => break (epoch, turn?),
+                task_lock => break (epoch, task_lock?),
             }
             tokio::time::sleep(LOOK).await;
         };

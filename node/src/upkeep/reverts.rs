@@ -69,7 +69,7 @@ impl Node {
     async fn repair_once(self: &Arc<Self>, config: &Config, id: FsId, name: &str, is_repeated: bool) -> Outcome<()> {
         let what = || format!("the automatic repair of {name} has failed");
         let fs = self.filesystem(name).await?.1.for_purpose(sld::Purpose::Repair);
-        let _turn = Collector::turn(&fs, id, name).await?;
+        let _lock = Collector::task_lock(&fs, id, name).await?;
         if self.config().suspects(id).is_empty() {
             return Ok(());
         }

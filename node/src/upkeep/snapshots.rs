@@ -76,7 +76,7 @@ impl Job {
         }
     }
 
-    /// The pause after a failure. A cut slows the writers while it tries, so a schedule leaves them most of the time.
+    /// The pause after a failure. A snapshot point slows the writers while it tries, so a schedule leaves them most of the time.
     fn pause_after(self, tried: Duration) -> Duration {
         if self == Job::Schedule { (4 * tried).clamp(RETRY, RETRY_MAX) } else { RETRY }
     }
@@ -114,7 +114,7 @@ impl Job {
             }
             Job::Count if fs.disk().snapshots().counting().is_none() && !node.needs_count(&fs).await.context(what)? => Ok(()),
             Job::Count => {
-                let _turn = Task::Quotas.turn(id, &fs, quiet).await?;
+                let _lock = Task::Quotas.task_lock(id, &fs, quiet).await?;
                 node.complete_accounts(id, &fs, quiet).await
             }
             Job::Expire => {
@@ -172,7 +172,8 @@ impl Node {
         let taken = schedule::taken(config.snapshots_of(id));
         self.delete_snapshots(id, periods.surplus(&taken)).await?;
         let (is_due, may_delete) = (periods.is_due(&taken, now), periods.schedule.deletes_when_full);
-        // A cut could meet a replica in the middle of a stream, and its source could fill it to get its history deleted.
+        // A snapshot point could meet a replica in the middle of a stream, and its source could fill it to get its history
+        // deleted.
         if config.snapshots_of(id).sites.is_read_only() || !is_due && !may_delete {
             return Ok(());
         }
@@ -197,7 +198,7 @@ impl Node {
             bail!("less than 5 % of the space is free: it pauses");
         }
         let held = fs.held(&mut |_, _, _| {}).await.context(|| "cannot count the blocks of the snapshots".into())?;
-        // The count can take long, and users may have made room meanwhile.
+        // The count can take long, and users may have made space meanwhile.
         let lack = lack.min(SpaceUse::of(fs.disk().usage().await.context(|| "the free space is unknown".into())?).lack());
         let Some(chosen) = schedule::sacrifice(&candidates, |numbers| held.freed_by(numbers, snapshots) * BLOCK >= lack) else {
             bail!("less than 5 % of the space is free, and its snapshots hold too little to change that: it pauses");

@@ -100,7 +100,7 @@ fn share_from(config: &Config, fs: FsId, node: NodeId, from: BlockNo) -> Option<
 async fn collect_batch(node: &Node, name: &str, from: BlockNo) -> Outcome<GcReport> {
     let what = || format!("the collector cannot continue in {name}");
     let (id, fs) = node.filesystem(name).await?;
-    let _turn = fs.disk().acquire(&[(ObjectId::Task(id.0, TASK), Mode::Shared)]).await.context(what)?;
+    let _lock = fs.disk().acquire(&[(ObjectId::Task(id.0, TASK), Mode::Shared)]).await.context(what)?;
     let fs = fs.for_purpose(sld::Purpose::Upkeep);
     fs.collect(GcOptions { from: Some(from), is_automatic: true, dry_run: false }, &mut |_| false).await.context(what)
 }

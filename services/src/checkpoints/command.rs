@@ -30,13 +30,13 @@ impl World {
 
     /// Whether a service must end its program on the way to `next`, and then continue it.
     pub(crate) fn interrupts(&self, old: &Service, next: &Catalog) -> bool {
-        let Some(new) = next.get(&old.name).filter(|new| new.born == old.born && self.holder(&old.seat).is_some()) else {
+        let Some(new) = next.get(&old.name).filter(|new| new.born == old.born && self.holder(&old.group).is_some()) else {
             return false;
         };
-        let Some(place) = next.active(&new.seat).position(|other| other.name == new.name) else { return false };
+        let Some(place) = next.active(&new.group).position(|other| other.name == new.name) else { return false };
         let restarts = |new: &Service| self.catalog.get(&new.name).is_none_or(|old| old.edition != new.edition);
-        let is_kept_in = |world: &World| world.expected_orders(&old.seat).is_some_and(|orders| orders.keeps(&old.name));
-        is_kept_in(self) && (next.active(&new.seat).take(place + 1).any(restarts) || !is_kept_in(&self.with(next)))
+        let is_kept_in = |world: &World| world.expected_orders(&old.group).is_some_and(|orders| orders.keeps(&old.name));
+        is_kept_in(self) && (next.active(&new.group).take(place + 1).any(restarts) || !is_kept_in(&self.with(next)))
     }
 }
 
@@ -69,7 +69,7 @@ impl Services {
     /// Waits for a new checkpoint of a service, and of those that stop with it. Returns a further line for each failure.
     pub(crate) async fn save_before_stop(&self, name: &Name, answers: &Answers) -> Outcome<String> {
         let (world, mut warnings) = (self.look().await?, String::new());
-        let ending = world.catalog.active(&find(&world.catalog, name)?.seat).skip_while(|other| other.name != *name);
+        let ending = world.catalog.active(&find(&world.catalog, name)?.group).skip_while(|other| other.name != *name);
         for service in Vec::from_iter(ending.filter(|service| service.spec.is_kept())) {
             if let Some(why) = self.checkpoint(service, answers).await? {
                 warnings += &format!(

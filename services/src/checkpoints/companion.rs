@@ -34,7 +34,7 @@ pub(crate) struct Companion {
 
 impl Companion {
     pub(crate) fn is_held(&self) -> bool {
-        crate::groups::lock::Lock::of(&self.service.seat).is_held(&self.services.node, self.life)
+        crate::groups::lock::Lock::of(&self.service.group).is_held(&self.services.node, self.life)
     }
 
     pub(crate) fn report(&self, change: impl FnOnce(&mut Inside)) {
@@ -72,8 +72,8 @@ impl Companions {
     }
 
     /// Runs a task for each cell that the seat may have. A service that retires still needs its task.
-    pub(crate) fn follow(&mut self, services: &Arc<Services>, all: &[Service], (seat, term, life): (&Name, Term, Incarnation)) {
-        let wanted = Vec::from_iter(all.iter().filter(|service| service.seat == *seat && service.has_cell()));
+    pub(crate) fn follow(&mut self, services: &Arc<Services>, all: &[Service], (group, term, life): (&Name, Term, Incarnation)) {
+        let wanted = Vec::from_iter(all.iter().filter(|service| service.group == *group && service.has_cell()));
         let is_wanted =
             |(name, born): &(Name, Edition)| wanted.iter().any(|service| (&service.name, service.born) == (name, *born));
         self.running.iter().filter(|(key, _)| !is_wanted(key)).for_each(|(_, task)| task.abort());

@@ -44,7 +44,7 @@ pub struct Inside {
 impl World {
     /// The libraries of a service's last checkpoint, with their fingerprints.
     pub(crate) fn libraries(&self, service: &Service) -> impl Iterator<Item = (&String, &String)> {
-        self.records.get(&service.seat).and_then(|record| record.checkpoint(service)?.libraries.as_ref()).into_iter().flatten()
+        self.records.get(&service.group).and_then(|record| record.checkpoint(service)?.libraries.as_ref()).into_iter().flatten()
     }
 
     /// Why a service's checkpoints fail.
@@ -54,7 +54,7 @@ impl World {
 
     /// The state of the program in a service's cell.
     pub(crate) fn inside(&self, service: &Service) -> Option<&Inside> {
-        self.live(&service.seat)?.progress.members.get(&service.name)?.inside.as_ref()
+        self.live(&service.group)?.progress.members.get(&service.name)?.inside.as_ref()
     }
 
     pub(crate) fn checkpoint_problem(&self, service: &Service, status: &ServiceStatus) -> Option<Problem> {

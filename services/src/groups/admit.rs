@@ -21,11 +21,11 @@ impl World {
 
     /// Whether a service is healthy, or may be: in a maintenance, the administrator can run its unit by hand.
     fn may_run(&self, service: &Service) -> bool {
-        self.is_ready(&service.name) || self.catalog.maintained.contains(&service.seat)
+        self.is_ready(&service.name) || self.catalog.maintained.contains(&service.group)
     }
 
-    pub(crate) fn require_no_maintenance(&self, Service { name, seat, is_stopped, .. }: &Service) -> Outcome<()> {
-        if !self.catalog.maintained.contains(seat) || *is_stopped {
+    pub(crate) fn require_no_maintenance(&self, Service { name, group, is_stopped, .. }: &Service) -> Outcome<()> {
+        if !self.catalog.maintained.contains(group) || *is_stopped {
             return Ok(());
         }
         Err(Failure::new(format!(
@@ -47,7 +47,7 @@ impl World {
                 self.require_no_maintenance(old)?;
                 after.require_start(new, is_excused)?;
             }
-            let fault = |world: &World, own| world.means(self.holder(&old.seat)?).findings(own)?.fault.clone();
+            let fault = |world: &World, own| world.means(self.holder(&old.group)?).findings(own)?.fault.clone();
             if old.spec.check != new.spec.check
                 && old.edition == new.edition
                 && let (None, Some(why)) = (fault(self, old), fault(after, new))
@@ -64,7 +64,7 @@ impl World {
     /// Fails if a restart of a service would take it down, or one that follows it.
     pub(crate) fn require_restart(&self, service: &Service, is_excused: impl Fn(&Lack) -> bool) -> Outcome<()> {
         self.require_no_maintenance(service)?;
-        let restarted = self.catalog.active(&service.seat).skip_while(|other| other.name != service.name);
+        let restarted = self.catalog.active(&service.group).skip_while(|other| other.name != service.name);
         restarted.filter(|other| self.is_ready(&other.name)).try_for_each(|other| self.require_start(other, &is_excused))
     }
 
@@ -72,7 +72,7 @@ impl World {
     fn require_start(&self, service: &Service, is_excused: impl Fn(&Lack) -> bool) -> Outcome<()> {
         let mut reasons = Vec::new();
         for (&node, info) in &self.config.nodes {
-            let (means, is_owner) = (self.means(node), self.holder(&service.seat) == Some(node));
+            let (means, is_owner) = (self.means(node), self.holder(&service.group) == Some(node));
             let counts = |lack: &Lack| !(is_excused(lack) || is_owner && self.absence(node).as_ref() == Some(lack));
             let Some(lack) = self.lacks(node, means, service).find(counts) else { return Ok(()) };
             reasons.push(format!("{} {lack}", info.name));
@@ -86,7 +86,7 @@ impl World {
     /// Describes the way to `next`, in one line for each service that changes.
     pub(super) fn plan_for(&self, next: &Catalog) -> Vec<String> {
         let after = self.with(next);
-        let side_effect = |old: &Service| match after.expected_orders(&old.seat) {
+        let side_effect = |old: &Service| match after.expected_orders(&old.group) {
             _ if !self.interrupts(old, next) => None,
             None => Some("and move it to another node"),
             Some(orders) => Some(if orders.keeps(&old.name) { "and restart it with its group" } else { "and stop it" }),
@@ -118,8 +118,8 @@ impl Services {
                 .spec
                 .care
                 .first_key()
-                .filter(|_| old.is_none_or(|old| old.spec.care != new.spec.care || old.seat != new.seat));
-            let is_maintained = next.maintained.contains(&new.seat) && !world.catalog.maintained.contains(&new.seat);
+                .filter(|_| old.is_none_or(|old| old.spec.care != new.spec.care || old.group != new.group));
+            let is_maintained = next.maintained.contains(&new.group) && !world.catalog.maintained.contains(&new.group);
             let is_reloaded = old.is_some_and(|old| old.reload != new.reload);
             let what = match option {
                 Some("dir") => "a second directory".into(),
@@ -130,11 +130,11 @@ impl Services {
             };
             let refuse = |why| Failure::new(format!("service {}: {what} {why}; nothing was changed", new.name));
             self.node.require(Level::HOLDS).await.map_err(|error| refuse(format!("is new: {error}")))?;
-            let keeper = world.live(&new.seat).map(|record| &record.progress).filter(|progress| !progress.members.is_empty());
+            let keeper = world.live(&new.group).map(|record| &record.progress).filter(|progress| !progress.members.is_empty());
             if option != Some("apart") && keeper.is_some_and(|progress| !progress.takes_care) {
-                let seat = &new.seat;
+                let group = &new.group;
                 return Err(refuse(format!(
-                    "needs a new keeper, because its group has run since before the upgrade; run 'pulsar ha move {seat}', or stop and start it"
+                    "needs a new keeper, because its group has run since before the upgrade; run 'pulsar ha move {group}', or stop and start it"
                 )));
             }
         }

@@ -11,12 +11,12 @@ impl Catalog {
     fn pairs_apart(&self) -> impl Iterator<Item = (&Name, &Name)> {
         self.services
             .iter()
-            .flat_map(|own| own.spec.care.apart.iter().filter_map(|name| Some((&own.seat, &self.get(name)?.seat))))
+            .flat_map(|own| own.spec.care.apart.iter().filter_map(|name| Some((&own.group, &self.get(name)?.group))))
     }
 
     /// The seats that must not share a node with this one.
-    pub(super) fn apart_from<'a>(&'a self, seat: &'a Name) -> impl Iterator<Item = &'a Name> {
-        self.pairs_apart().flat_map(|(a, b)| [(a, b), (b, a)]).filter(move |(own, _)| *own == seat).map(|(_, other)| other)
+    pub(super) fn apart_from<'a>(&'a self, group: &'a Name) -> impl Iterator<Item = &'a Name> {
+        self.pairs_apart().flat_map(|(a, b)| [(a, b), (b, a)]).filter(move |(own, _)| *own == group).map(|(_, other)| other)
     }
 
     pub(super) fn check_apart(&self) -> Result<(), (Name, Mistake)> {
@@ -24,7 +24,7 @@ impl Catalog {
             let why = match self.get(name) {
                 None => format!("it must keep apart from service {name}, which would not exist"),
                 Some(other) if other.spec.kind() != Kind::Service => format!("{} has no single node", other.title()),
-                Some(other) if other.seat == own.seat => format!("it cannot keep apart from {name}, which is in its group"),
+                Some(other) if other.group == own.group => format!("it cannot keep apart from {name}, which is in its group"),
                 Some(_) => continue,
             };
             return Err((own.name.clone(), Mistake::new("apart", why)));
@@ -35,14 +35,14 @@ impl Catalog {
 
 impl World {
     /// The first service of a group on this node from which a seat must keep apart.
-    pub(super) fn shunned(&self, node: NodeId, seat: &Name) -> Option<&Service> {
-        self.catalog.apart_from(seat).find(|other| self.holder(other) == Some(node)).and_then(|other| self.catalog.get(other))
+    pub(super) fn shunned(&self, node: NodeId, group: &Name) -> Option<&Service> {
+        self.catalog.apart_from(group).find(|other| self.holder(other) == Some(node)).and_then(|other| self.catalog.get(other))
     }
 
     /// Whether a seat must leave a node that it shares after a race, or under a new rule. The seat with the rule leaves. If both have
     /// it, the later name does.
-    pub(super) fn must_part(&self, node: NodeId, seat: &Name) -> bool {
-        let leaves = |other: &Name| other < seat || self.catalog.pairs_apart().all(|pair| pair != (other, seat));
-        self.catalog.pairs_apart().any(|(own, other)| own == seat && self.holder(other) == Some(node) && leaves(other))
+    pub(super) fn must_part(&self, node: NodeId, group: &Name) -> bool {
+        let leaves = |other: &Name| other < group || self.catalog.pairs_apart().all(|pair| pair != (other, group));
+        self.catalog.pairs_apart().any(|(own, other)| own == group && self.holder(other) == Some(node) && leaves(other))
     }
 }

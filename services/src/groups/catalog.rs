@@ -51,7 +51,8 @@ pub(crate) struct Move {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Service {
     pub name: Name,
-    pub seat: Name,
+    #[serde(rename = "seat")]
+    pub group: Name,
     pub spec: Spec,
     pub home: Option<Home>,
     /// The same for its further directories.
@@ -115,23 +116,23 @@ impl Catalog {
     }
 
     pub(crate) fn seats(&self) -> impl Iterator<Item = &Name> {
-        self.services.iter().filter(|service| service.seat == service.name).map(|service| &service.name)
+        self.services.iter().filter(|service| service.group == service.name).map(|service| &service.name)
     }
 
     /// The services of a seat in their order, without those that retire.
-    pub(crate) fn group<'a>(&'a self, seat: &'a Name) -> impl Iterator<Item = &'a Service> {
+    pub(crate) fn group<'a>(&'a self, group: &'a Name) -> impl Iterator<Item = &'a Service> {
         let stays = |name| !self.retiring.contains(name);
-        self.services.iter().filter(move |service| service.seat == *seat && stays(seat) && stays(&service.name))
+        self.services.iter().filter(move |service| service.group == *group && stays(group) && stays(&service.name))
     }
 
     /// The services of a seat that should run. A stopped one holds back those that follow it.
-    pub(crate) fn active<'a>(&'a self, seat: &'a Name) -> impl Iterator<Item = &'a Service> {
-        self.group(seat).take_while(|service| !service.is_stopped)
+    pub(crate) fn active<'a>(&'a self, group: &'a Name) -> impl Iterator<Item = &'a Service> {
+        self.group(group).take_while(|service| !service.is_stopped)
     }
 
     /// The last change that has restarted anything in a seat. Earlier failures do not count.
-    pub(crate) fn basis(&self, seat: &Name) -> Edition {
-        self.group(seat).map(|service| service.edition).max().unwrap_or_default()
+    pub(crate) fn basis(&self, group: &Name) -> Edition {
+        self.group(group).map(|service| service.edition).max().unwrap_or_default()
     }
 
     /// Sets a service's description. Call [`Catalog::arrange`] after the last one.
@@ -154,7 +155,7 @@ impl Catalog {
             let (spec, home) = (spec.clone(), home.cloned());
             let Some(known) = self.get_mut(&name) else {
                 self.services.push(Service {
-                    seat: name.clone(),
+                    group: name.clone(),
                     name,
                     spec,
                     home,
@@ -198,8 +199,8 @@ impl Catalog {
         }
         self.services = sorted;
         let seats: BTreeSet<Name> = self.seats().cloned().collect();
-        self.moves.retain(|seat, _| seats.contains(seat));
-        self.maintained.retain(|seat| seats.contains(seat));
+        self.moves.retain(|group, _| seats.contains(group));
+        self.maintained.retain(|group| seats.contains(group));
         self.check_apart()
     }
 
@@ -248,8 +249,8 @@ impl Catalog {
         }
         path.pop();
         let leader = sorted.iter().find(|done| Some(&done.name) == service.spec.with.as_ref());
-        let seat = leader.map_or(&service.name, |leader| &leader.seat).clone();
-        sorted.push(Service { seat, ..service.clone() });
+        let group = leader.map_or(&service.name, |leader| &leader.group).clone();
+        sorted.push(Service { group, ..service.clone() });
         Ok(())
     }
 
@@ -258,7 +259,7 @@ impl Catalog {
         let claims = next.services.iter().flat_map(|service| service.claims().map(|(_, thing)| (thing, &service.name)));
         let owners: BTreeMap<String, &Name> = claims.collect();
         let must = |old: &&Service| {
-            next.get(&old.name).is_none_or(|new| new.seat != old.seat)
+            next.get(&old.name).is_none_or(|new| new.group != old.group)
                 || old
                     .claims()
                     .filter(|(key, _)| *key != "listen")
@@ -272,8 +273,8 @@ impl Catalog {
         let line = |new: &Service| {
             let Some(old) = self.get(&new.name) else { return Some(format!("add {}", new.name)) };
             let mut keys: Vec<&str> = old.spec.differences(&new.spec).into_iter().map(|(key, _)| key).collect();
-            keys.extend((keys.is_empty() && old.seat != new.seat).then_some("group"));
-            let restarts = (old.edition != new.edition || old.seat != new.seat) && !new.is_stopped;
+            keys.extend((keys.is_empty() && old.group != new.group).then_some("group"));
+            let restarts = (old.edition != new.edition || old.group != new.group) && !new.is_stopped;
             let effect = match restarts {
                 _ if old.born != new.born && old.spec.is_kept() => "and start it from its beginning, without its checkpoint",
                 true if new.kind() == SeatKind::Leader => "and replay its log on the new program",
@@ -336,7 +337,7 @@ pub(crate) mod tests {
     #[test]
     fn services_follow_what_they_need() {
         let catalog = catalog("a.with = 'g'\na.after = 'x'\nx.after = 'b'\nb.with = 'g'\ng").unwrap();
-        let order: Vec<_> = catalog.services.iter().map(|service| format!("{}:{}", service.seat, service.name)).collect();
+        let order: Vec<_> = catalog.services.iter().map(|service| format!("{}:{}", service.group, service.name)).collect();
         assert_eq!(order, ["g:g", "g:b", "x:x", "g:a"]);
     }
 

@@ -46,7 +46,7 @@ impl Services {
         }
         self.until_listening(names, answers).await?;
         let services = || names.iter().filter_map(|name| world.catalog.get(name));
-        self.rehearse_everywhere(&world, |seat| services().any(|service| service.seat == *seat)).await;
+        self.rehearse_everywhere(&world, |group| services().any(|service| service.group == *group)).await;
         let now = self.look().await?;
         Ok(Vec::from_iter([ready].into_iter().chain(services().flat_map(|service| now.doubts(service)))).join("\n"))
     }
@@ -156,7 +156,7 @@ impl Services {
         let before = self.look().await?;
         if !cancel {
             self.until_tried(answers).await?;
-            self.rehearse_everywhere(&before, |seat| before.holder(seat) == Some(node)).await;
+            self.rehearse_everywhere(&before, |group| before.holder(group) == Some(node)).await;
         }
         let own = name.clone();
         let change: Change = Box::new(move |world, catalog| {
@@ -166,15 +166,16 @@ impl Services {
             }
             world
                 .seats_of(node)
-                .filter_map(|seat| world.catalog.get(seat))
+                .filter_map(|group| world.catalog.get(group))
                 .try_for_each(|own| world.require_no_maintenance(own))?;
-            if let Some(seat) =
-                world.seats_of(node).find(|seat| !world.catalog.is_member(seat) && world.others_for(seat, node).next().is_none())
+            if let Some(group) = world
+                .seats_of(node)
+                .find(|group| !world.catalog.is_member(group) && world.others_for(group, node).next().is_none())
             {
-                let reasons = world.refusals_of(seat, |other| other != node);
-                return Err(Failure::new(match world.catalog.get(seat).filter(|part| part.is_resident()) {
+                let reasons = world.refusals_of(group, |other| other != node);
+                return Err(Failure::new(match world.catalog.get(group).filter(|part| part.is_resident()) {
                     Some(part) => format!("{own} must keep {} until 'pulsar apply' widens its 'on': {reasons}", part.title()),
-                    None => format!("{own} must keep service {seat} until you stop it: {reasons}"),
+                    None => format!("{own} must keep service {group} until you stop it: {reasons}"),
                 }));
             }
             catalog.standby.push(node);
@@ -184,7 +185,7 @@ impl Services {
         if cancel {
             return Ok(format!("{name} takes services again; 'pulsar ha move' brings some back"));
         }
-        let moving = world.seats_of(node).filter(|seat| !world.catalog.is_member(seat)).flat_map(|seat| world.needed(seat));
+        let moving = world.seats_of(node).filter(|group| !world.catalog.is_member(group)).flat_map(|group| world.needed(group));
         let moving = Vec::from_iter(moving.map(|service| service.name.clone()));
         let ready = match self.until_ready(&moving, answers).await {
             Err(failure) if !before.catalog.standby.contains(&node) => {
@@ -211,10 +212,10 @@ impl Services {
             let has_failed = |service: &&Service| {
                 !matches!(world.state_of(service).0, ServiceState::Running | ServiceState::Done) && !world.is_starting(service)
             };
-            for Service { seat, .. } in own.iter().filter_map(|name| world.catalog.get(name)).filter(has_failed) {
-                let term = world.records.get(seat).map(|record| record.term).unwrap_or_default();
-                if world.holder(seat) != Some(node) && after.fit(node, seat) > 0 {
-                    catalog.moves.insert(seat.clone(), Move { term, to: Some(node), from: None });
+            for Service { group, .. } in own.iter().filter_map(|name| world.catalog.get(name)).filter(has_failed) {
+                let term = world.records.get(group).map(|record| record.term).unwrap_or_default();
+                if world.holder(group) != Some(node) && after.fit(node, group) > 0 {
+                    catalog.moves.insert(group.clone(), Move { term, to: Some(node), from: None });
                 }
             }
             Ok(())

@@ -31,7 +31,7 @@ use tokio::time::{sleep, timeout};
 /// The pause between two attempts to take the catalog's lock.
 const RETRY: Duration = Duration::from_millis(100);
 /// How long a command waits for that lock, and for the nodes' offers.
-const TURN_TIME_MAX: Duration = Duration::from_secs(30);
+const LOCK_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Changes a copy of the catalog, which has the next edition. It runs more than once.
 pub(crate) type Change = Box<dyn Fn(&World, &mut Catalog) -> Outcome<()> + Send + Sync>;
@@ -51,8 +51,8 @@ fn restart_for_addresses(world: &World, next: &mut Catalog) {
     for new in &mut next.services {
         let can_change = world.is_ready(&new.name)
             && world.config.level >= Level::HOLDS
-            && world.live(&new.seat).is_some_and(|record| record.progress.takes_care)
-            && !world.catalog.maintained.contains(&new.seat);
+            && world.live(&new.group).is_some_and(|record| record.progress.takes_care)
+            && !world.catalog.maintained.contains(&new.group);
         if !can_change && world.catalog.get(&new.name).is_some_and(|old| old.spec.ip != new.spec.ip) {
             new.edition = next.edition;
         }
@@ -62,13 +62,13 @@ fn restart_for_addresses(world: &World, next: &mut Catalog) {
 /// Moves each group whose owner cannot run a follower that the administrator has just asked for. No owner does that by itself.
 fn bring_followers(world: &World, next: &mut Catalog) {
     let after = world.with(next);
-    for (seat, &(owner, term)) in world.holders.iter().filter(|(seat, _)| !after.catalog.maintained.contains(*seat)) {
-        let kept = after.reach(owner, seat, |effect| effect <= Effect::NoSeat);
-        let is_new = |new: &Service| !world.catalog.active(seat).any(|old| old.name == new.name && old.spec == new.spec);
+    for (group, &(owner, term)) in world.holders.iter().filter(|(group, _)| !after.catalog.maintained.contains(*group)) {
+        let kept = after.reach(owner, group, |effect| effect <= Effect::NoSeat);
+        let is_new = |new: &Service| !world.catalog.active(group).any(|old| old.name == new.name && old.spec == new.spec);
         let is_lacking =
-            after.catalog.active(seat).nth(kept).is_some_and(|new| kept > 0 && is_new(new) && !world.is_ready(&new.name));
-        if is_lacking && after.offers.keys().any(|other| after.fit(*other, seat) > kept) {
-            next.moves.insert(seat.clone(), Move { term, to: None, from: Some(owner) });
+            after.catalog.active(group).nth(kept).is_some_and(|new| kept > 0 && is_new(new) && !world.is_ready(&new.name));
+        if is_lacking && after.offers.keys().any(|other| after.fit(*other, group) > kept) {
+            next.moves.insert(group.clone(), Move { term, to: None, from: Some(owner) });
         }
     }
 }
@@ -253,7 +253,7 @@ impl Services {
             }
         };
         let late = "another command is changing the services, or the cluster does not answer; nothing was changed";
-        timeout(TURN_TIME_MAX, turn).await.map_err(|_| Failure::new(late))
+        timeout(LOCK_TIME_MAX, turn).await.map_err(|_| Failure::new(late))
     }
 
     pub(crate) async fn end_editing(&self) {

@@ -9,7 +9,7 @@
 //!
 //! Invariant: the durable mark is `Restarting` whenever the keeper may expect a restart.
 //!
-//! Excludes: the fence for files, which needs no clock (`seat`).
+//! Excludes: the fence for files, which needs no clock (`group`).
 
 use crate::messages::Permit;
 use cluster::{Instant, Timing};

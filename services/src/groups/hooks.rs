@@ -24,8 +24,8 @@ impl Services {
     /// Notes that the hooks for a start of a service have ended on this node.
     pub fn hooks_ended(&self, service: &str) {
         let (Ok(name), Some(world)) = (service.parse::<Name>(), self.world.borrow().clone()) else { return };
-        let seat = world.catalog.get(&name).filter(|own| own.spec.kind() == crate::spec::Kind::Service).map(|own| &own.seat);
-        if seat.is_some_and(|seat| !self.seats.borrow().contains_key(seat) || !self.node.cluster().lease_valid()) {
+        let group = world.catalog.get(&name).filter(|own| own.spec.kind() == crate::spec::Kind::Service).map(|own| &own.group);
+        if group.is_some_and(|group| !self.seats.borrow().contains_key(group) || !self.node.cluster().lease_valid()) {
             self.late_hooks.lock().insert(name, LateHook { ended: self.node.cluster().now(), starts: None });
             self.wake.notify_one();
         }
@@ -37,7 +37,7 @@ impl Services {
         self.late_hooks.lock().retain(|name, hook| {
             let Some(service) = world.catalog.get(name) else { return false };
             let (starts, is_elsewhere) =
-                (world.starts(service), world.is_ready(name) && world.holder(&service.seat) != Some(here));
+                (world.starts(service), world.is_ready(name) && world.holder(&service.group) != Some(here));
             (is_elsewhere || hook.starts.is_some())
                 && *hook.starts.get_or_insert(starts) == starts
                 && now.since(hook.ended) < MEMORY
@@ -52,7 +52,7 @@ impl Services {
 
 impl World {
     pub(crate) fn starts(&self, service: &Service) -> u64 {
-        self.records.get(&service.seat).map_or(0, |record| record.starts(service))
+        self.records.get(&service.group).map_or(0, |record| record.starts(service))
     }
 
     pub(crate) fn late_hook(&self, service: &Service) -> Option<Problem> {

@@ -134,8 +134,8 @@ impl fmt::Display for Lack {
             Lack::Stray(node) => write!(f, "must wait while {node} runs the unit"),
             Lack::After(other) => write!(f, "must wait until {other} is ready"),
             Lack::Maintenance => write!(f, "must not start it during its maintenance"),
-            Lack::FailedStart(seat) => {
-                write!(f, "has failed its last start (correct that, and name the node in 'pulsar ha move {seat} NODE')")
+            Lack::FailedStart(group) => {
+                write!(f, "has failed its last start (correct that, and name the node in 'pulsar ha move {group} NODE')")
             }
             Lack::Memory(bytes) => write!(f, "has only {} of memory, which is less than max_memory needs", human(*bytes)),
             Lack::Check(why) => write!(f, "fails the check, which {why}"),
@@ -238,7 +238,7 @@ impl World {
     /// What a node's last rehearsal has found against a start.
     fn doubt(&self, means: &Means, service: &Service) -> Option<Lack> {
         let found = means.findings(service)?;
-        let used = self.records.get(&service.seat).and_then(|record| record.users.get(&service.name));
+        let used = self.records.get(&service.group).and_then(|record| record.users.get(&service.name));
         let other_id = || {
             let (user, id) =
                 used?.iter().find(|(user, id)| found.users.as_ref().is_some_and(|own| own.get(*user) != Some(id)))?;
@@ -250,13 +250,13 @@ impl World {
     /// A real start knows more than a rehearsal. Only the check of an address alone is as good, and is newer.
     fn failed_start(&self, node: NodeId, service: &Service) -> Option<Lack> {
         let record = self.records.get(&service.name).filter(|_| service.kind() == SeatKind::Program)?;
-        let has_failed = record.history(self.catalog.basis(&service.seat)).failed_starts.contains(&node);
-        (has_failed && !self.is_healthy(node, &service.seat)).then(|| Lack::FailedStart(service.seat.clone()))
+        let has_failed = record.history(self.catalog.basis(&service.group)).failed_starts.contains(&node);
+        (has_failed && !self.is_healthy(node, &service.group)).then(|| Lack::FailedStart(service.group.clone()))
     }
 
     fn rival(&self, node: NodeId, service: &Service) -> Option<Lack> {
-        let rival = self.rivals(node, service).next().or_else(|| self.shunned(node, &service.seat))?;
-        Some(if self.holder(&rival.seat) == Some(node) { Lack::SameNode(rival.title()) } else { Lack::SameLabel(rival.title()) })
+        let rival = self.rivals(node, service).next().or_else(|| self.shunned(node, &service.group))?;
+        Some(if self.holder(&rival.group) == Some(node) { Lack::SameNode(rival.title()) } else { Lack::SameLabel(rival.title()) })
     }
 
     /// The means that a node offers.
@@ -273,7 +273,7 @@ impl World {
             self.rival(node, service),
             awaited.cloned().map(Lack::After),
             self.stray_node(service).map(|other| Lack::Stray(node_name(&self.config, other))),
-            self.catalog.maintained.contains(&service.seat).then_some(Lack::Maintenance),
+            self.catalog.maintained.contains(&service.group).then_some(Lack::Maintenance),
             self.doubt(means, service),
             self.failed_start(node, service),
             means.memory_bytes.filter(|bytes| *bytes < service.memory_bytes()).map(Lack::Memory),
@@ -287,31 +287,31 @@ impl World {
     }
 
     /// The number of a seat's services, from the first one on, whose lacks on a node all have effects that `is_borne` accepts.
-    pub(crate) fn reach(&self, node: NodeId, seat: &Name, is_borne: impl Fn(Effect) -> bool) -> usize {
+    pub(crate) fn reach(&self, node: NodeId, group: &Name, is_borne: impl Fn(Effect) -> bool) -> usize {
         let means = self.means(node);
-        self.catalog.active(seat).take_while(|own| self.lacks(node, means, own).all(|lack| is_borne(lack.effect(means)))).count()
+        self.catalog.active(group).take_while(|own| self.lacks(node, means, own).all(|lack| is_borne(lack.effect(means)))).count()
     }
 
     /// The number of a seat's services that a node would try.
-    pub(crate) fn fit(&self, node: NodeId, seat: &Name) -> usize {
-        self.reach(node, seat, |effect| effect <= Effect::Waits)
+    pub(crate) fn fit(&self, node: NodeId, group: &Name) -> usize {
+        self.reach(node, group, |effect| effect <= Effect::Waits)
     }
 
     /// The services that a new owner must start, so that a move loses nothing. A follower that is down keeps no group in place.
-    pub(crate) fn needed<'a>(&'a self, seat: &'a Name) -> impl Iterator<Item = &'a Service> {
+    pub(crate) fn needed<'a>(&'a self, group: &'a Name) -> impl Iterator<Item = &'a Service> {
         let is_up = |service: &Service| {
-            self.live(seat).is_none_or(|record| {
+            self.live(group).is_none_or(|record| {
                 let state = record.progress.members.get(&service.name).map(|member| member.state);
                 matches!(state, Some(ServiceState::Starting | ServiceState::Running | ServiceState::Done))
             })
         };
-        self.catalog.active(seat).take_while(move |service| service.name == *seat || is_up(service))
+        self.catalog.active(group).take_while(move |service| service.name == *group || is_up(service))
     }
 
     /// The nodes beside this one that could take a seat over now.
-    pub(crate) fn others_for<'a>(&'a self, seat: &'a Name, node: NodeId) -> impl Iterator<Item = NodeId> {
-        let needed = self.needed(seat).count();
-        let could = move |other| self.reach(other, seat, |effect| effect == Effect::None) >= needed;
+    pub(crate) fn others_for<'a>(&'a self, group: &'a Name, node: NodeId) -> impl Iterator<Item = NodeId> {
+        let needed = self.needed(group).count();
+        let could = move |other| self.reach(other, group, |effect| effect == Effect::None) >= needed;
         self.offers.keys().copied().filter(move |other| *other != node && could(*other))
     }
 

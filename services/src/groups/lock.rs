@@ -35,8 +35,8 @@ pub(crate) struct Lock {
 impl Lock {
     pub(crate) const CATALOG: Lock = Lock { object: CATALOG, byte: 0 };
 
-    pub(crate) fn of(seat: &Name) -> Lock {
-        let hash = blake3::hash(seat.as_str().as_bytes());
+    pub(crate) fn of(group: &Name) -> Lock {
+        let hash = blake3::hash(group.as_str().as_bytes());
         Lock { object: SEATS, byte: hash.as_bytes().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes) >> 1) }
     }
 

@@ -25,32 +25,32 @@ const STALL_MAX: Duration = Duration::from_secs(120);
 
 impl World {
     /// Whether a seat begins with an address alone, whose check passes on this node.
-    pub(super) fn is_healthy(&self, node: NodeId, seat: &Name) -> bool {
-        let found = self.catalog.get(seat).and_then(|first| self.means(node).findings(first));
+    pub(super) fn is_healthy(&self, node: NodeId, group: &Name) -> bool {
+        let found = self.catalog.get(group).and_then(|first| self.means(node).findings(first));
         found.is_some_and(|found| found.check == Some(Ok(())))
     }
 
     /// The node that a seat has left for a move that has failed.
-    fn origin(&self, seat: &Name) -> Option<NodeId> {
-        let (order, record) = (self.catalog.moves.get(seat)?, self.records.get(seat)?);
+    fn origin(&self, group: &Name) -> Option<NodeId> {
+        let (order, record) = (self.catalog.moves.get(group)?, self.records.get(group)?);
         order.from.filter(|_| record.term == order.term.next() && record.progress.has_given_up && !record.progress.has_served)
     }
 
     /// The nodes that can take a seat, the best one first. `loads` has the number of seats on each.
-    pub(crate) fn candidates(&self, seat: &Name, loads: &VecMap<NodeId, usize>) -> Vec<NodeId> {
-        let Some(first) = self.catalog.active(seat).next() else { return Vec::new() };
-        let (record, failed) = (self.records.get(seat), self.history(seat).nodes);
-        let order = self.catalog.moves.get(seat).filter(|order| record.is_some_and(|record| record.term == order.term));
-        let mut nodes: Vec<NodeId> = self.offers.keys().copied().filter(|node| self.fit(*node, seat) > 0).collect();
+    pub(crate) fn candidates(&self, group: &Name, loads: &VecMap<NodeId, usize>) -> Vec<NodeId> {
+        let Some(first) = self.catalog.active(group).next() else { return Vec::new() };
+        let (record, failed) = (self.records.get(group), self.history(group).nodes);
+        let order = self.catalog.moves.get(group).filter(|order| record.is_some_and(|record| record.term == order.term));
+        let mut nodes: Vec<NodeId> = self.offers.keys().copied().filter(|node| self.fit(*node, group) > 0).collect();
         nodes.sort_by_cached_key(|&node| {
-            let chosen = order.and_then(|order| order.to).or(self.origin(seat)).or(self.awaited(seat).map(|(last, _)| last));
+            let chosen = order.and_then(|order| order.to).or(self.origin(group)).or(self.awaited(group).map(|(last, _)| last));
             let is_left = order.is_some() && record.and_then(|record| record.node()) == Some(node);
-            let sure = Reverse(self.reach(node, seat, |effect| effect != Effect::Doubt));
+            let sure = Reverse(self.reach(node, group, |effect| effect != Effect::Doubt));
             (
                 chosen.is_some_and(|chosen| chosen != node),
                 is_left,
-                Reverse(self.fit(node, seat)),
-                !self.is_healthy(node, seat),
+                Reverse(self.fit(node, group)),
+                !self.is_healthy(node, group),
                 // A doubted node gets its turn only after a failure.
                 record.is_none_or(|record| !record.progress.has_given_up).then_some(sure),
                 failed.iter().position(|other| *other == node),
@@ -69,68 +69,68 @@ impl World {
         let mut waits = BTreeMap::new();
         // Some seats keep apart, so each choice must see the earlier ones. A node that returns gets its own member of a troupe back.
         let (mut planned, mut free) =
-            (Cow::Borrowed(self), Vec::from_iter(self.catalog.seats().filter(|seat| !self.holders.contains_key(*seat))));
-        free.sort_by_key(|seat| self.awaited(seat).is_none_or(|(last, _)| !self.offers.contains_key(&last)));
-        for seat in free {
-            let candidates = planned.candidates(seat, &loads);
+            (Cow::Borrowed(self), Vec::from_iter(self.catalog.seats().filter(|group| !self.holders.contains_key(*group))));
+        free.sort_by_key(|group| self.awaited(group).is_none_or(|(last, _)| !self.offers.contains_key(&last)));
+        for group in free {
+            let candidates = planned.candidates(group, &loads);
             let Some(best) = candidates.first() else { continue };
-            if self.catalog.is_member(seat) || self.catalog.apart_from(seat).next().is_some() {
-                planned.to_mut().holders.insert(seat.clone(), (*best, Term::default()));
+            if self.catalog.is_member(group) || self.catalog.apart_from(group).next().is_some() {
+                planned.to_mut().holders.insert(group.clone(), (*best, Term::default()));
             }
-            let respite = self.awaited(seat).filter(|(last, _)| *last != node).map_or(Duration::ZERO, |(_, time)| time);
+            let respite = self.awaited(group).filter(|(last, _)| *last != node).map_or(Duration::ZERO, |(_, time)| time);
             *loads.entry(*best).or_default() += 1;
             let rank = (0..).zip(&candidates).find(|(_, candidate)| **candidate == node);
-            waits.extend(rank.map(|(rank, _)| (seat.clone(), self.pause(seat, *best) + respite + PATIENCE * rank)));
+            waits.extend(rank.map(|(rank, _)| (group.clone(), self.pause(group, *best) + respite + PATIENCE * rank)));
         }
         waits
     }
 
     /// How long a seat stays free before its best candidate tries again.
-    fn pause(&self, seat: &Name, best: NodeId) -> Duration {
-        let history = self.history(seat);
-        if !history.nodes.contains(&best) || self.records.get(seat).is_none_or(|record| !record.progress.has_given_up) {
+    fn pause(&self, group: &Name, best: NodeId) -> Duration {
+        let history = self.history(group);
+        if !history.nodes.contains(&best) || self.records.get(group).is_none_or(|record| !record.progress.has_given_up) {
             return Duration::ZERO;
         }
         let repeats = history.terms.saturating_sub(history.nodes.len() as u32);
         let pause = crate::programs::keeper::pause_after(repeats);
         // A check that passes does not show that the start would work.
-        let has_recovered = self.is_healthy(best, seat) && !matches!(history.failures.last, Some((_, Reason::CannotStart(_))));
+        let has_recovered = self.is_healthy(best, group) && !matches!(history.failures.last, Some((_, Reason::CannotStart(_))));
         if has_recovered { pause.min(PAUSE_WHILE_HEALTHY) } else { pause }
     }
 
     /// Whether an owner must give its seat up. A node that could merely run more of it is no reason.
-    fn must_yield(&self, seat: &Name, (node, term): (NodeId, Term), means: &Means, progress: &Progress) -> bool {
+    fn must_yield(&self, group: &Name, (node, term): (NodeId, Term), means: &Means, progress: &Progress) -> bool {
         let runs = |service: &Service| progress.members.get(&service.name).is_some_and(|member| member.runs.is_some());
         let can_keep = |service: &&Service| {
             let limit = if runs(service) { Effect::NoStart } else { Effect::NoSeat };
             self.lacks(node, means, service).all(|lack| lack.effect(means) <= limit)
         };
-        let kept = self.catalog.active(seat).take_while(can_keep).count();
+        let kept = self.catalog.active(group).take_while(can_keep).count();
         // A node that has not looked at the newest services yet may lack the same things.
         let others = || {
-            let is_informed = |other: &NodeId| *other != node && self.means(*other).survey.edition >= self.catalog.basis(seat);
+            let is_informed = |other: &NodeId| *other != node && self.means(*other).survey.edition >= self.catalog.basis(group);
             self.offers.keys().copied().filter(is_informed)
         };
         let must_leave = match self.absence(node) {
             None => false,
-            Some(_) if self.catalog.is_member(seat) => true,
-            Some(Lack::Standby) => self.others_for(seat, node).any(|able| others().any(|other| other == able)),
-            Some(_) => others().any(|other| self.fit(other, seat) >= kept),
+            Some(_) if self.catalog.is_member(group) => true,
+            Some(Lack::Standby) => self.others_for(group, node).any(|able| others().any(|other| other == able)),
+            Some(_) => others().any(|other| self.fit(other, group) >= kept),
         };
-        let fails_check = progress.members.get(seat).is_some_and(|first| first.reason == Reason::FailsCheck);
+        let fails_check = progress.members.get(group).is_some_and(|first| first.reason == Reason::FailsCheck);
         kept == 0
             || must_leave
-            || self.catalog.moves.get(seat).is_some_and(|order| order.term == term)
-            || self.must_give_way(node, seat)
-            || self.must_part(node, seat)
-            || self.catalog.active(seat).nth(kept).is_some_and(runs) && others().any(|other| self.fit(other, seat) > kept)
-            || fails_check && others().any(|other| self.is_healthy(other, seat) && self.fit(other, seat) >= kept)
+            || self.catalog.moves.get(group).is_some_and(|order| order.term == term)
+            || self.must_give_way(node, group)
+            || self.must_part(node, group)
+            || self.catalog.active(group).nth(kept).is_some_and(runs) && others().any(|other| self.fit(other, group) > kept)
+            || fails_check && others().any(|other| self.is_healthy(other, group) && self.fit(other, group) >= kept)
     }
 
     /// The orders of a seat's owner, as far as other nodes can tell. `None` if it has no owner that stays.
-    pub(crate) fn expected_orders(&self, seat: &Name) -> Option<Orders> {
-        let (owner, record) = (*self.holders.get(seat)?, self.live(seat)?);
-        self.orders(seat, owner, self.means(owner.0), &record.progress)
+    pub(crate) fn expected_orders(&self, group: &Name) -> Option<Orders> {
+        let (owner, record) = (*self.holders.get(group)?, self.live(group)?);
+        self.orders(group, owner, self.means(owner.0), &record.progress)
     }
 
     fn gate(&self, node: NodeId, means: &Means, service: &Service) -> Gate {
@@ -143,20 +143,26 @@ impl World {
             (_, Lack::After(other)) => Some(Gate::Wait(Reason::WaitsFor(other.to_string()))),
             (_, Lack::Stray(other)) => Some(Gate::Wait(Reason::CannotStart(format!("{other} runs its unit")))),
             (Effect::Waits | Effect::NoStart, lack) => Some(Gate::Wait(Reason::CannotStart(format!("{} {lack}", name())))),
-            (Effect::NoRun, lack) => Some(Gate::Shut(Reason::CannotRunBeside(format!("{}: {} {lack}", service.seat, name())))),
+            (Effect::NoRun, lack) => Some(Gate::Shut(Reason::CannotRunBeside(format!("{}: {} {lack}", service.group, name())))),
         };
         self.lacks(node, means, service).find_map(gate).unwrap_or(Gate::Open)
     }
 
     /// The position of the first service of a seat that follows a program.
-    pub(crate) fn first_follower(&self, seat: &Name) -> Option<usize> {
-        self.catalog.group(seat).position(|service| service.spec.has_program()).map(|at| at + 1)
+    pub(crate) fn first_follower(&self, group: &Name) -> Option<usize> {
+        self.catalog.group(group).position(|service| service.spec.has_program()).map(|at| at + 1)
     }
 
     /// The orders of an owner for its keeper. `None` if the owner must yield the seat. The owner's own `means` decide, whatever the
     /// store says about them.
-    pub(crate) fn orders(&self, seat: &Name, (node, term): (NodeId, Term), means: &Means, progress: &Progress) -> Option<Orders> {
-        if self.must_yield(seat, (node, term), means, progress) {
+    pub(crate) fn orders(
+        &self,
+        group: &Name,
+        (node, term): (NodeId, Term),
+        means: &Means,
+        progress: &Progress,
+    ) -> Option<Orders> {
+        if self.must_yield(group, (node, term), means, progress) {
             return None;
         }
         let member = |service: &Service| Member {
@@ -168,34 +174,34 @@ impl World {
             born: service.born,
             phase: Default::default(),
             more_mounts: self.more_mounts(means, service).unwrap_or_default(),
-            is_maintained: self.catalog.maintained.contains(seat),
+            is_maintained: self.catalog.maintained.contains(group),
             reload: service.reload,
             term_lead: self.catalog.terms.lead(&service.name),
         };
-        let (failed, all) = (self.history(seat).nodes, self.catalog.active(seat).count());
+        let (failed, all) = (self.history(group).nodes, self.catalog.active(group).count());
         let has_tried_all =
-            self.offers.keys().all(|other| *other == node || failed.contains(other) || self.fit(*other, seat) < all);
-        let basis = self.catalog.basis(seat);
+            self.offers.keys().all(|other| *other == node || failed.contains(other) || self.fit(*other, group) < all);
+        let basis = self.catalog.basis(group);
         Some(Orders {
             term,
             edition: self.catalog.edition,
             basis,
-            members: self.catalog.group(seat).map(member).collect(),
+            members: self.catalog.group(group).map(member).collect(),
             // A follower that fails everywhere must not keep the services before it down.
             stays_from: has_tried_all.then_some(1),
-            spares_from: self.first_follower(seat),
-            late: self.records.get(seat).map(|record| record.late_before(basis)).unwrap_or_default(),
+            spares_from: self.first_follower(group),
+            late: self.records.get(group).map(|record| record.late_before(basis)).unwrap_or_default(),
             stalled: BTreeSet::new(),
         })
     }
 
     /// See [`Orders::stalled`]. `held_up` has the longest wait in each file system.
-    pub(crate) fn stalled(&self, seat: &Name, held_up: &VecMap<FsId, Duration>) -> BTreeSet<Name> {
+    pub(crate) fn stalled(&self, group: &Name, held_up: &VecMap<FsId, Duration>) -> BTreeSet<Name> {
         let suffers = |service: &&Service| match &service.home {
             Some(home) => service.more_homes.iter().chain([home]).any(|home| held_up.contains_key(&home.fs)),
             None => held_up.values().any(|time| *time < STALL_MAX),
         };
-        self.catalog.group(seat).filter(suffers).map(|service| service.name.clone()).collect()
+        self.catalog.group(group).filter(suffers).map(|service| service.name.clone()).collect()
     }
 }
 
@@ -231,7 +237,7 @@ pub(crate) mod tests {
     /// The seats that each node takes at once.
     fn taken(world: &World) -> Vec<String> {
         let at_once =
-            |id| world.place(NodeId(id)).into_iter().filter(|(_, wait)| wait.is_zero()).map(|(seat, _)| seat.to_string());
+            |id| world.place(NodeId(id)).into_iter().filter(|(_, wait)| wait.is_zero()).map(|(group, _)| group.to_string());
         (1..=3).map(|id| at_once(id).collect()).collect()
     }
 
@@ -397,7 +403,7 @@ pub(crate) mod tests {
         world.catalog.services.clear();
         world.catalog.set(&a(), &Spec { on: vec!["n1".into(), "n2".into(), "n3".into()], ..spec }, None).unwrap();
         assert_eq!(taken(&world), ["aa@1", "a@2", ""]);
-        world.holders.extend([a(), a().part(1)].map(|seat| (seat, (NodeId(1), Term(1)))));
+        world.holders.extend([a(), a().part(1)].map(|group| (group, (NodeId(1), Term(1)))));
         world.records.insert(a().part(2), Record::default().succeed((NodeId(2), Incarnation(1)), &world.catalog, &a().part(2)));
         world.offers.remove(&NodeId(2));
         assert_eq!([1, 3].map(|node| world.place(NodeId(node)).into_values().next()), [None, Some(Duration::from_secs(30))]);

@@ -45,7 +45,7 @@ impl World {
         let lines = spec.check.iter().filter(|_| spec.has_program()).chain(&spec.care.before_start).cloned().collect();
         // The server behind an address alone runs on every node.
         spec.check
-            .take_if(|_| service.spec.has_program() || service.is_stopped || self.catalog.maintained.contains(&service.seat));
+            .take_if(|_| service.spec.has_program() || service.is_stopped || self.catalog.maintained.contains(&service.group));
         let (mount, is_fit) = (self.mount(means, service).ok().flatten(), self.unfitness(node, means, service).is_none());
         let more_mounts = self.more_mounts(means, service).unwrap_or_default();
         Some(Rehearsal { name: service.name.clone(), edition: service.edition, spec, lines, mount, more_mounts, is_fit })
@@ -75,7 +75,7 @@ impl Services {
             self.node.spawn(self.clone().rehearse_once(series.rehearsal.clone()));
         }
         let is_new = |service: &&Service| all.get(&service.name).is_some_and(|series| series.found.is_none());
-        world.catalog.services.iter().filter(is_new).map(|service| service.seat.clone()).collect()
+        world.catalog.services.iter().filter(is_new).map(|service| service.group.clone()).collect()
     }
 
     async fn rehearse_once(self: Arc<Self>, rehearsal: Rehearsal) {
@@ -142,7 +142,7 @@ impl Services {
 
     /// Lets all nodes rehearse the services of some seats again, so that a command judges the present.
     pub(crate) async fn rehearse_everywhere(&self, world: &World, is_meant: impl Fn(&Name) -> bool) {
-        let meant = world.catalog.services.iter().filter(|service| !service.is_resident() && is_meant(&service.seat));
+        let meant = world.catalog.services.iter().filter(|service| !service.is_resident() && is_meant(&service.group));
         let names = Vec::from_iter(meant.map(|service| service.name.clone()));
         for node in Vec::from_iter(world.offers.keys().copied().filter(|_| !names.is_empty())) {
             let _: Option<bool> = self.ask(node, &Question::RehearseAgain(names.clone())).await;

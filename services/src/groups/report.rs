@@ -25,25 +25,25 @@ impl World {
                 .filter(|lack| lack.effect(self.means(*node)) == Effect::Doubt && *lack != Lack::Maintenance)?;
             Some(format!("warning: {} could not take over {}, because it {lack}", node_name(&self.config, *node), service.name))
         };
-        let others = self.offers.keys().filter(|node| self.holder(&service.seat) != Some(**node)).filter_map(warning);
+        let others = self.offers.keys().filter(|node| self.holder(&service.group) != Some(**node)).filter_map(warning);
         others.chain(self.oversized(service).map(|problem| format!("warning: {}", problem.what))).collect()
     }
 
     /// Says why some nodes cannot take a seat over.
-    pub(crate) fn refusals_of(&self, seat: &Name, is_meant: impl Fn(NodeId) -> bool) -> String {
-        let why_not = |id| self.needed(seat).find_map(|service| self.why_not(id, service));
+    pub(crate) fn refusals_of(&self, group: &Name, is_meant: impl Fn(NodeId) -> bool) -> String {
+        let why_not = |id| self.needed(group).find_map(|service| self.why_not(id, service));
         let nodes = self.config.nodes.iter().filter(|(id, _)| is_meant(**id));
         let reasons: Vec<String> = nodes.filter_map(|(id, node)| Some(format!("{} {}", node.name, why_not(*id)?))).collect();
         if reasons.is_empty() { "the cluster has no other node".into() } else { reasons.join(", ") }
     }
 
     pub(crate) fn status_of(&self, service: &Service) -> ServiceStatus {
-        let (record, (state, reason)) = (self.records.get(&service.seat), self.state_of(service));
+        let (record, (state, reason)) = (self.records.get(&service.group), self.state_of(service));
         let trouble = self.trouble(service).filter(|_| state == ServiceState::Running);
         let reason = trouble.map_or_else(|| reason.to_string(), |why| format!("runs, but its checkpoints fail: {why}"));
         // No packet leaves such a service.
         let state = if trouble.is_some() && service.spec.hold { ServiceState::Failing } else { state };
-        let holder = self.holder(&service.seat).filter(|_| state != ServiceState::Stopped);
+        let holder = self.holder(&service.group).filter(|_| state != ServiceState::Stopped);
         let fs_name = |home: &Home| Some(self.config.filesystems.get(&home.fs)?.name.clone());
         ServiceStatus {
             name: service.name.to_string(),
@@ -51,7 +51,7 @@ impl World {
             node: holder.map(|node| node_name(&self.config, node)),
             term: record.map_or(0, |record| u64::from(record.term.0) + u64::from(self.catalog.terms.lead(&service.name))),
             reason,
-            seat: service.seat.to_string(),
+            group: service.group.to_string(),
             addresses: service.spec.ip.iter().map(ToString::to_string).collect(),
             starts: self.starts(service),
             ineligible: self.refusals(service),
@@ -72,24 +72,24 @@ impl World {
 
     /// The last failure of a service that still counts.
     pub(crate) fn failure_of(&self, service: &Service) -> Option<Reason> {
-        self.history(&service.seat).failures.last.filter(|(name, _)| *name == service.name).map(|(_, why)| why)
+        self.history(&service.group).failures.last.filter(|(name, _)| *name == service.name).map(|(_, why)| why)
     }
 
-    fn has_failed_everywhere(&self, seat: &Name) -> bool {
-        let failed = self.history(seat).nodes;
-        self.offers.keys().all(|node| self.fit(*node, seat) == 0 || failed.contains(node))
+    fn has_failed_everywhere(&self, group: &Name) -> bool {
+        let failed = self.history(group).nodes;
+        self.offers.keys().all(|node| self.fit(*node, group) == 0 || failed.contains(node))
     }
 
     /// The stopped service that keeps this one from running. That may be this one itself.
     pub(crate) fn stopped_before<'a>(&'a self, service: &'a Service) -> Option<&'a Name> {
-        let before = self.catalog.group(&service.seat).take_while(|other| other.name != service.name);
+        let before = self.catalog.group(&service.group).take_while(|other| other.name != service.name);
         [service].into_iter().chain(before).find(|other| other.is_stopped).map(|other| &other.name)
     }
 
     /// The state of a service, and its reason.
     pub(crate) fn state_of(&self, service: &Service) -> (ServiceState, Reason) {
-        let member = self.live(&service.seat).and_then(|record| record.progress.members.get(&service.name));
-        let is_retiring = [&service.name, &service.seat].iter().any(|name| self.catalog.retiring.contains(*name));
+        let member = self.live(&service.group).and_then(|record| record.progress.members.get(&service.name));
+        let is_retiring = [&service.name, &service.group].iter().any(|name| self.catalog.retiring.contains(*name));
         match (member, self.failure_of(service), self.stopped_before(service)) {
             (Some(member), ..) if member.runs.is_some() && member.state != ServiceState::Starting => {
                 (member.state, member.reason.clone())
@@ -97,8 +97,8 @@ impl World {
             (.., Some(stopped)) if *stopped == service.name => (ServiceState::Stopped, Reason::None),
             (.., Some(stopped)) => (ServiceState::Stopped, Reason::Follows(format!("{stopped}, which is stopped"))),
             _ if is_retiring => (ServiceState::Waiting, Reason::Retiring),
-            _ if self.holder(&service.seat).is_none() && self.offers.keys().all(|node| self.fit(*node, &service.seat) == 0) => {
-                let first = self.catalog.get(&service.seat).unwrap_or(service);
+            _ if self.holder(&service.group).is_none() && self.offers.keys().all(|node| self.fit(*node, &service.group) == 0) => {
+                let first = self.catalog.get(&service.group).unwrap_or(service);
                 let why = self.refusals(first).join(", ");
                 if self.config.nodes.keys().any(|node| matches!(self.why_not(*node, first), Some(Lack::Library(_)))) {
                     (ServiceState::Stuck, Reason::CannotRestore(why))
@@ -106,7 +106,7 @@ impl World {
                     (ServiceState::Waiting, Reason::NoNode(why))
                 }
             }
-            (_, Some(failure @ Reason::CannotRestore(_)), _) if self.has_failed_everywhere(&service.seat) => {
+            (_, Some(failure @ Reason::CannotRestore(_)), _) if self.has_failed_everywhere(&service.group) => {
                 (ServiceState::Stuck, failure)
             }
             (Some(member), ..) if member.reason == Reason::Maintained => (member.state, Reason::Maintained),
@@ -117,11 +117,11 @@ impl World {
     }
 
     pub(crate) fn lacks_standby(&self, service: &Service) -> Option<Problem> {
-        let (seat, holder) = (&service.seat, self.holder(&service.seat)?);
-        if service.name != *seat || self.others_for(seat, holder).next().is_some() {
+        let (group, holder) = (&service.group, self.holder(&service.group)?);
+        if service.name != *group || self.others_for(group, holder).next().is_some() {
             return None;
         }
-        let reasons = self.refusals_of(seat, |node| node != holder);
+        let reasons = self.refusals_of(group, |node| node != holder);
         let what =
             format!("no other node could take over {} from {}: {reasons}", service.title(), node_name(&self.config, holder));
         Some(Problem {

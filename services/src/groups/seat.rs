@@ -74,12 +74,12 @@ impl Services {
     /// Continues a seat of the previous daemon. Without `life`, the lock is lost, and this only clears the seat.
     pub(crate) async fn continue_seat(self: Arc<Self>, name: Name, life: Option<Incarnation>) {
         if let Some(life) = life {
-            let seat = Seat { services: &self, name: &name, life };
+            let group = Seat { services: &self, name: &name, life };
             // A keeper without a term has never had orders.
             if let Some((link, report)) =
                 greet(self.machine.connect(&name).await).await.ok().filter(|(_, r)| r.progress.term.0 > 0)
             {
-                seat.hold(Tenure::resume(&self.timing, report.serial), Occupant::Keeper(Ok(link)), report.progress).await;
+                group.hold(Tenure::resume(&self.timing, report.serial), Occupant::Keeper(Ok(link)), report.progress).await;
             }
         }
         self.leave(&name, true).await;

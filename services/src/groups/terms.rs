@@ -27,14 +27,14 @@ impl Terms {
         self.leads.get(name).copied().unwrap_or(0)
     }
 
-    fn leave(&mut self, name: &Name, seat: &Record) {
-        let last = seat.term.0.saturating_add(self.leads.remove(name).unwrap_or(0));
+    fn leave(&mut self, name: &Name, group: &Record) {
+        let last = group.term.0.saturating_add(self.leads.remove(name).unwrap_or(0));
         self.past.push((name.clone(), last));
     }
 
-    fn join(&mut self, name: &Name, seat: &Record) {
+    fn join(&mut self, name: &Name, group: &Record) {
         let last = self.past.extract_if(.., |(other, _)| other == name).map(|(_, last)| last).max();
-        let first = if seat.mark == Mark::Released { seat.term.next() } else { seat.term };
+        let first = if group.mark == Mark::Released { group.term.next() } else { group.term };
         let lead = last.map_or(0, |last| last.saturating_add(1).saturating_sub(first.0));
         self.leads.extend((lead > 0).then(|| (name.clone(), lead)));
     }
@@ -47,8 +47,8 @@ impl Services {
         let leave: fn(&mut Terms, &Name, &Record) = Terms::leave;
         for (own, other, step) in [(before, &*next, leave), (&*next, before, Terms::join)] {
             for service in own.services.iter().filter(|service| service.spec.kind() == crate::spec::Kind::Service) {
-                if other.get(&service.name).is_none_or(|same| same.seat != service.seat) {
-                    step(&mut terms, &service.name, &store.get(&Record::key(&service.seat)).await?.unwrap_or_default());
+                if other.get(&service.name).is_none_or(|same| same.group != service.group) {
+                    step(&mut terms, &service.name, &store.get(&Record::key(&service.group)).await?.unwrap_or_default());
                 }
             }
         }
@@ -66,18 +66,18 @@ mod tests {
     #[test]
     fn terms_rise_across_seats() {
         let (mut terms, name) = (Terms::default(), "b".parse().unwrap());
-        let seat = |term, mark| {
+        let group = |term, mark| {
             let mut record = Record::default();
             (record.term, record.mark) = (Term(term), mark);
             record
         };
         let mut lead_after = |old, new| {
-            terms.leave(&name, &seat(old, Mark::Held));
+            terms.leave(&name, &group(old, Mark::Held));
             terms.join(&name, &new);
             terms.lead(&name)
         };
-        assert_eq!(1 + lead_after(4, seat(0, Mark::Released)), 5);
-        assert_eq!(2 + lead_after(3, seat(2, Mark::Held)), 8, "it joins a term that has begun");
-        assert_eq!(lead_after(2, seat(8, Mark::Released)), 0);
+        assert_eq!(1 + lead_after(4, group(0, Mark::Released)), 5);
+        assert_eq!(2 + lead_after(3, group(2, Mark::Held)), 8, "it joins a term that has begun");
+        assert_eq!(lead_after(2, group(8, Mark::Released)), 0);
     }
 }

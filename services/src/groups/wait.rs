@@ -33,15 +33,15 @@ pub(super) const KEEPS_TRYING: &str = "the cluster keeps trying";
 
 impl World {
     pub(super) fn seats_of(&self, node: NodeId) -> impl Iterator<Item = &Name> {
-        self.holders.iter().filter(move |(_, (holder, _))| *holder == node).map(|(seat, _)| seat)
+        self.holders.iter().filter(move |(_, (holder, _))| *holder == node).map(|(group, _)| group)
     }
 
     /// Says where a service runs. The first part speaks for all.
     fn whereabouts(&self, service: &Service) -> Option<String> {
-        let holders = self.catalog.parts(&service.name).filter_map(|part| self.holder(&part.seat));
+        let holders = self.catalog.parts(&service.name).filter_map(|part| self.holder(&part.group));
         let nodes = Vec::from_iter(BTreeSet::from_iter(holders).into_iter().map(|node| node_name(&self.config, node)));
         let line = match (self.status_of(service).state, self.trouble(service)) {
-            _ if self.catalog.maintained.contains(&service.seat) => {
+            _ if self.catalog.maintained.contains(&service.group) => {
                 format!("{} is in maintenance on {}", service.name, nodes.join(", "))
             }
             (ServiceState::Done, _) => format!("{0} is done; 'pulsar ha start {0} --anew' runs it again", service.name),
@@ -53,18 +53,18 @@ impl World {
 
     /// Whether a service is ready, and will stay where it is.
     fn has_arrived(&self, service: &Service) -> bool {
-        let is_up = if self.catalog.maintained.contains(&service.seat) {
+        let is_up = if self.catalog.maintained.contains(&service.group) {
             self.state_of(service).1 == Reason::Maintained
         } else {
-            let addresses = self.live(&service.seat).and_then(|record| record.progress.addresses.get(&service.name));
+            let addresses = self.live(&service.group).and_then(|record| record.progress.addresses.get(&service.name));
             self.is_ready(&service.name) && addresses.is_none_or(|addresses| *addresses == service.spec.ip)
         };
-        is_up && self.expected_orders(&service.seat).is_some_and(|orders| orders.keeps(&service.name))
+        is_up && self.expected_orders(&service.group).is_some_and(|orders| orders.keeps(&service.name))
     }
 
     /// Whether a start of a service is under way, even if an earlier one has failed.
     pub(crate) fn is_starting(&self, service: &Service) -> bool {
-        let member = self.live(&service.seat).and_then(|record| record.progress.members.get(&service.name));
+        let member = self.live(&service.group).and_then(|record| record.progress.members.get(&service.name));
         member.is_some_and(|member| member.state == ServiceState::Starting)
     }
 
@@ -72,22 +72,22 @@ impl World {
     fn hopeless(&self) -> BTreeMap<&Name, &Service> {
         let mut found: BTreeMap<&Name, &Service> = BTreeMap::new();
         for service in self.catalog.services.iter().filter(|service| !self.is_ready(&service.name)) {
-            let (seat, failed) = (&service.seat, self.history(&service.seat));
+            let (group, failed) = (&service.group, self.history(&service.group));
             let before: Vec<&Name> =
-                self.catalog.group(seat).map(|other| &other.name).take_while(|name| **name != service.name).collect();
+                self.catalog.group(group).map(|other| &other.name).take_while(|name| **name != service.name).collect();
             // A follower stays with the program before it.
             let leader =
-                self.first_follower(seat).filter(|at| *at <= before.len()).and_then(|at| self.catalog.get(before[at - 1]));
+                self.first_follower(group).filter(|at| *at <= before.len()).and_then(|at| self.catalog.get(before[at - 1]));
             let is_able = |node: &&NodeId| match leader.filter(|leader| self.has_arrived(leader)) {
-                Some(_) if self.holder(seat) != Some(**node) => false,
-                Some(_) => self.reach(**node, seat, |effect| effect <= Effect::NoSeat) > before.len(),
-                None => self.fit(**node, seat) > before.len(),
+                Some(_) if self.holder(group) != Some(**node) => false,
+                Some(_) => self.reach(**node, group, |effect| effect <= Effect::NoSeat) > before.len(),
+                None => self.fit(**node, group) > before.len(),
             };
             let mut able = self.offers.keys().filter(is_able).peekable();
             let is_culprit = failed.failures.last.as_ref().is_none_or(|(name, _)| *name == service.name);
             let stays = self
-                .live(seat)
-                .filter(|record| record.progress.basis == self.catalog.basis(seat) && record.progress.failures.count > 1);
+                .live(group)
+                .filter(|record| record.progress.basis == self.catalog.basis(group) && record.progress.failures.count > 1);
             let has_failed = |node: &NodeId| failed.nodes.contains(node) || stays.and_then(|record| record.node()) == Some(*node);
             let is_lost = able.peek().is_none() || is_culprit && able.all(has_failed) || self.stray_node(service).is_some();
             // A cell needs longer for its first checkpoint than a command waits for a service that has failed everywhere.
@@ -168,8 +168,8 @@ impl Services {
         // The first member's output speaks for a troupe.
         let name = &if cause.kind() == SeatKind::Leader { name.part(1) } else { name.clone() };
         let speaker = world.catalog.get(name).unwrap_or(cause);
-        let (seat, has_output) = (&speaker.seat, !speaker.is_resident() && world.status_of(speaker).starts > 0);
-        if let Some(node) = world.records.get(seat).and_then(|record| record.node()).filter(|_| has_output) {
+        let (group, has_output) = (&speaker.group, !speaker.is_resident() && world.status_of(speaker).starts > 0);
+        if let Some(node) = world.records.get(group).and_then(|record| record.node()).filter(|_| has_output) {
             let last = self.excerpt(node, name, Part::Last(LINES)).await.unwrap_or_default().since_start(name);
             lines.extend((!last.is_empty()).then(|| format!("its last lines on {}:", node_name(&world.config, node))));
             lines.extend(last.iter().map(|line| format!("  {line}")));
@@ -188,26 +188,26 @@ impl Services {
     pub(crate) async fn until_down(&self, catalog: &Catalog, names: &BTreeSet<Name>, answers: &Answers) -> Outcome<()> {
         let (mut pace, began) = (Pace::new(answers), Instant::now());
         let services: Vec<&Service> = catalog.services.iter().filter(|service| names.contains(&service.name)).collect();
-        let beside = catalog.services.iter().filter(|other| services.iter().any(|service| service.seat == other.seat));
+        let beside = catalog.services.iter().filter(|other| services.iter().any(|service| service.group == other.group));
         let limit = beside.map(|service| service.spec.stop_time()).sum::<Duration>() + SLACK;
         let mut free_since = BTreeMap::new();
         loop {
             let world = self.look().await?;
             let mut is_down = |service: &&Service| {
-                let Some(record) = world.records.get(&service.seat) else { return true };
-                if world.holder(&service.seat).is_none() {
+                let Some(record) = world.records.get(&service.group) else { return true };
+                if world.holder(&service.group).is_none() {
                     // An owner that is dead may still have a permit.
-                    let since = *free_since.entry((service.seat.clone(), record.term)).or_insert_with(Instant::now);
+                    let since = *free_since.entry((service.group.clone(), record.term)).or_insert_with(Instant::now);
                     return record.mark == Mark::Released || since.elapsed() >= record.mark.delay(&self.timing);
                 }
-                world.live(&service.seat).map(|record| &record.progress).is_some_and(|progress| {
+                world.live(&service.group).map(|record| &record.progress).is_some_and(|progress| {
                     progress.edition >= catalog.edition
                         && progress.members.get(&service.name).is_none_or(|member| member.runs.is_none())
                 })
             };
             let awaited: Vec<&Service> = services.iter().copied().filter(|service| !is_down(service)).collect();
             let Some(first) = awaited.first() else { return Ok(()) };
-            if world.catalog.active(&first.seat).any(|service| service.name == first.name) {
+            if world.catalog.active(&first.group).any(|service| service.name == first.name) {
                 return Err(Failure::new(format!("another command has started service {} again", first.name)));
             }
             if began.elapsed() >= limit {

@@ -79,8 +79,8 @@ fn mark<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Mark, D::Error> {
 }
 
 impl Record {
-    pub(crate) fn key(seat: &Name) -> String {
-        format!("seat.{seat}")
+    pub(crate) fn key(group: &Name) -> String {
+        format!("seat.{group}")
     }
 
     pub(crate) fn node(&self) -> Option<NodeId> {
@@ -134,18 +134,18 @@ impl Record {
     }
 
     /// The first record of the next term.
-    pub(crate) fn succeed(&self, owner: (NodeId, Incarnation), catalog: &Catalog, seat: &Name) -> Record {
-        let (term, basis) = (self.term.next(), catalog.basis(seat));
+    pub(crate) fn succeed(&self, owner: (NodeId, Incarnation), catalog: &Catalog, group: &Name) -> Record {
+        let (term, basis) = (self.term.next(), catalog.basis(group));
         Record {
             owner: Some(owner),
             term,
             mark: Mark::Held,
             progress: Progress { term, basis, ..Progress::default() },
-            users: catalog.group(seat).filter_map(|own| Some((own.name.clone(), self.users.get(&own.name)?.clone()))).collect(),
+            users: catalog.group(group).filter_map(|own| Some((own.name.clone(), self.users.get(&own.name)?.clone()))).collect(),
             history: self.history(basis),
             began: catalog.edition,
-            starts: catalog.group(seat).map(|service| (service.name.clone(), self.starts(service))).collect(),
-            checkpoints: catalog.group(seat).filter_map(|own| Some((own.name.clone(), self.checkpoint(own)?.clone()))).collect(),
+            starts: catalog.group(group).map(|service| (service.name.clone(), self.starts(service))).collect(),
+            checkpoints: catalog.group(group).filter_map(|own| Some((own.name.clone(), self.checkpoint(own)?.clone()))).collect(),
             unknown: self.unknown.clone(),
         }
     }
@@ -197,41 +197,41 @@ impl World {
             let offer: Option<Offer> = store.get(&Offer::key(id)).await?;
             world.offers.extend(offer.filter(|offer| is_alive((id, offer.life))).map(|offer| (id, offer)));
         }
-        for seat in world.catalog.seats() {
-            let record: Record = store.get(&Record::key(seat)).await?.unwrap_or_default();
+        for group in world.catalog.seats() {
+            let record: Record = store.get(&Record::key(group)).await?.unwrap_or_default();
             let holder = match record.owner {
                 _ if record.mark == Mark::Released => None,
                 Some(owner) if is_alive(owner) => Some((owner.0, record.term)),
                 // The lock may have outlived a restart, or have a new holder who still waits.
-                _ => Lock::of(seat).holder(node).await?,
+                _ => Lock::of(group).holder(node).await?,
             };
-            world.holders.extend(holder.map(|holder| (seat.clone(), holder)));
-            world.records.insert(seat.clone(), record);
+            world.holders.extend(holder.map(|holder| (group.clone(), holder)));
+            world.records.insert(group.clone(), record);
         }
         Ok(world)
     }
 
-    pub(crate) fn holder(&self, seat: &Name) -> Option<NodeId> {
-        self.holders.get(seat).map(|(node, _)| *node)
+    pub(crate) fn holder(&self, group: &Name) -> Option<NodeId> {
+        self.holders.get(group).map(|(node, _)| *node)
     }
 
     /// A seat's record, if its writer still holds the seat.
-    pub(crate) fn live(&self, seat: &Name) -> Option<&Record> {
+    pub(crate) fn live(&self, group: &Name) -> Option<&Record> {
         self.records
-            .get(seat)
-            .filter(|record| self.holders.get(seat).copied() == record.node().map(|node| (node, record.term)))
+            .get(group)
+            .filter(|record| self.holders.get(group).copied() == record.node().map(|node| (node, record.term)))
             .filter(|record| record.mark != Mark::Released)
     }
 
-    pub(crate) fn history(&self, seat: &Name) -> History {
-        self.records.get(seat).map(|record| record.history(self.catalog.basis(seat))).unwrap_or_default()
+    pub(crate) fn history(&self, group: &Name) -> History {
+        self.records.get(group).map(|record| record.history(self.catalog.basis(group))).unwrap_or_default()
     }
 
     /// Whether a service runs its newest edition, and has passed a check.
     pub(crate) fn is_ready(&self, name: &Name) -> bool {
         let is_ready = || {
             let service = self.catalog.get(name)?;
-            let member = self.live(&service.seat)?.progress.members.get(name)?;
+            let member = self.live(&service.group)?.progress.members.get(name)?;
             Some(matches!(member.state, ServiceState::Running | ServiceState::Done) && member.runs == Some(service.edition))
         };
         is_ready().unwrap_or(false)

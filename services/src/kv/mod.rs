@@ -56,9 +56,9 @@ impl Owners for Gateway<'_> {
     }
 
     async fn call(&self, partition: u16, request: Request) -> Option<Vec<Reply>> {
-        let (seat, body): (Name, _) = (self.door.name.part(partition), postcard::to_stdvec(&request).ok()?);
+        let (group, body): (Name, _) = (self.door.name.part(partition), postcard::to_stdvec(&request).ok()?);
         drop(request);
-        postcard::from_bytes(&self.services.calls.call(&seat, self.door.born, body.into(), PATIENCE).await?).ok()
+        postcard::from_bytes(&self.services.calls.call(&group, self.door.born, body.into(), PATIENCE).await?).ok()
     }
 
     fn can_hold(&self, bytes: usize) -> bool {

@@ -34,12 +34,12 @@ impl World {
     /// Finds an owner of a store whose partitions may take more memory than it has.
     pub(crate) fn oversized(&self, whole: &Service) -> Option<Problem> {
         let excess = |node| {
-            let held = self.catalog.services.iter().filter(|other| self.holder(&other.seat) == Some(node));
+            let held = self.catalog.services.iter().filter(|other| self.holder(&other.group) == Some(node));
             let needed = held.map(Service::memory_bytes).fold(0, u64::saturating_add);
             self.means(node).memory_bytes.filter(|memory| *memory < needed).map(|memory| (node, needed, memory))
         };
         let parts = self.catalog.parts(&whole.name).filter(|part| part.spec.store.is_some());
-        let (node, needed, memory) = parts.filter_map(|part| self.holder(&part.seat)).find_map(excess)?;
+        let (node, needed, memory) = parts.filter_map(|part| self.holder(&part.group)).find_map(excess)?;
         let (node, needed, memory) = (node_name(&self.config, node), human(needed), human(memory));
         Some(Problem {
             code: "kv_too_large".into(),
@@ -50,13 +50,13 @@ impl World {
     }
 
     fn usage(&self, service: &Service) -> Option<Usage> {
-        self.live(&service.seat)?.progress.usage
+        self.live(&service.group)?.progress.usage
     }
 
     /// Adds the partitions to the status of a store, which gets the state of its worst one.
     pub(crate) fn add_partitions(&self, whole: &Service, summary: &mut ServiceStatus) {
         for (part, store) in self.catalog.parts(&whole.name).filter_map(|part| Some((part, part.spec.store.as_ref()?))) {
-            let ServiceStatus { seat, state, node, term, reason, .. } = self.status_of(part);
+            let ServiceStatus { group, state, node, term, reason, .. } = self.status_of(part);
             let Usage { keys, bytes, is_full, has_space } = self.usage(part).unwrap_or_default();
             match (summary.state, state) {
                 (ServiceState::Running, ServiceState::Running) if is_full || !has_space => {
@@ -66,7 +66,15 @@ impl World {
                 (ServiceState::Running, _) => (summary.state, summary.reason) = (state, reason),
                 _ => {}
             }
-            summary.partitions.push(PartitionStatus { seat, state, node, term, keys, bytes, max_bytes: store.partition_bytes() });
+            summary.partitions.push(PartitionStatus {
+                group,
+                state,
+                node,
+                term,
+                keys,
+                bytes,
+                max_bytes: store.partition_bytes(),
+            });
         }
     }
 

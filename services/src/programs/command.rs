@@ -59,7 +59,7 @@ impl Services {
             Ok(())
         });
         let world = self.edit(change, answers).await?;
-        let followers = world.catalog.active(&find(&world.catalog, &name)?.seat).map(|service| service.name.clone());
+        let followers = world.catalog.active(&find(&world.catalog, &name)?.group).map(|service| service.name.clone());
         let mut names = vec![name.clone()];
         names.extend(followers.skip_while(|other| *other != name).skip(1));
         self.until_ready(&names, answers).await
@@ -72,7 +72,7 @@ impl Services {
         let own = name.clone();
         let change: Change = Box::new(move |world, catalog| {
             let service = find(&world.catalog, &own)?;
-            let Some(&(owner, term)) = world.holders.get(&service.seat) else {
+            let Some(&(owner, term)) = world.holders.get(&service.group) else {
                 return Err(Failure::new(format!("service {own} runs nowhere; 'pulsar ha status {own}' says why")));
             };
             if to == Some(owner) {
@@ -81,21 +81,22 @@ impl Services {
             world.require_no_maintenance(service)?;
             // The administrator may have mended a node, and then names it.
             let mut world = world.clone();
-            to.iter().zip(world.records.get_mut(&service.seat)).for_each(|(to, record)| record.forgive(*to));
-            if !world.others_for(&service.seat, owner).any(|other| to.is_none_or(|to| to == other)) {
-                let reasons = world.refusals_of(&service.seat, |node| node != owner && to.is_none_or(|to| to == node));
+            to.iter().zip(world.records.get_mut(&service.group)).for_each(|(to, record)| record.forgive(*to));
+            if !world.others_for(&service.group, owner).any(|other| to.is_none_or(|to| to == other)) {
+                let reasons = world.refusals_of(&service.group, |node| node != owner && to.is_none_or(|to| to == node));
                 return Err(Failure::new(format!("service {own} cannot move: {reasons}")));
             }
-            catalog.moves.insert(service.seat.clone(), Move { term, to, from: Some(owner) });
+            catalog.moves.insert(service.group.clone(), Move { term, to, from: Some(owner) });
             Ok(())
         });
         let world = self.edit(change, answers).await?;
-        let seat = &find(&world.catalog, &name)?.seat;
-        let Some(owner) = world.holder(seat) else { return self.until_ready(&[name], answers).await };
+        let group = &find(&world.catalog, &name)?.group;
+        let Some(owner) = world.holder(group) else { return self.until_ready(&[name], answers).await };
         // The move may serve to bring up a follower that the owner cannot run.
-        let gained = to.map(|to| world.fit(to, seat)).filter(|fit| *fit > world.fit(owner, seat)).unwrap_or(0);
-        let needed = Vec::from_iter(world.needed(seat).map(|service| service.name.clone()));
-        let names = Vec::from_iter(world.catalog.active(seat).take(gained.max(needed.len())).map(|service| service.name.clone()));
+        let gained = to.map(|to| world.fit(to, group)).filter(|fit| *fit > world.fit(owner, group)).unwrap_or(0);
+        let needed = Vec::from_iter(world.needed(group).map(|service| service.name.clone()));
+        let names =
+            Vec::from_iter(world.catalog.active(group).take(gained.max(needed.len())).map(|service| service.name.clone()));
         let ready = match self.until_ready(&names, answers).await {
             Err(failure) if to != Some(owner) && !world.catalog.standby.contains(&owner) => {
                 return Err(Box::pin(self.take_back(owner, &needed, failure, answers)).await);
@@ -103,8 +104,8 @@ impl Services {
             ready => ready?,
         };
         let now = self.look().await?;
-        let holder = now.holder(seat);
-        match to.or_else(|| now.history(seat).nodes.last().copied().filter(|_| holder == Some(owner))) {
+        let holder = now.holder(group);
+        match to.or_else(|| now.history(group).nodes.last().copied().filter(|_| holder == Some(owner))) {
             Some(to) if holder != Some(to) => {
                 let (is_up, to) = (now.offers.contains_key(&to), node_name(&world.config, to));
                 let why = if is_up { format!("'pulsar ha logs {name} --node {to}' shows why") } else { format!("{to} is down") };
@@ -121,27 +122,27 @@ impl Services {
         }
         let own = name.clone();
         let change: Change = Box::new(move |world, catalog| {
-            let (seat, edition) = (&find(&world.catalog, &own)?.seat, catalog.edition);
+            let (group, edition) = (&find(&world.catalog, &own)?.group, catalog.edition);
             if cancel {
-                catalog.maintained.remove(seat);
+                catalog.maintained.remove(group);
                 return Ok(());
             }
-            if let Some(kept) = world.catalog.group(seat).find(|service| service.has_cell()) {
+            if let Some(kept) = world.catalog.group(group).find(|service| service.has_cell()) {
                 return Err(Failure::new(format!(
                     "{} returns to its checkpoints, which would undo a repair; stop it instead",
                     kept.title()
                 )));
             }
-            catalog.maintained.insert(seat.clone());
+            catalog.maintained.insert(group.clone());
             // A service that fails everywhere would otherwise wait for its next attempt.
             let is_failing = |own: &&Service| world.state_of(own).0 == ServiceState::Failing && !world.is_starting(own);
-            for failing in world.catalog.active(seat).filter(is_failing) {
+            for failing in world.catalog.active(group).filter(is_failing) {
                 catalog.get_mut(&failing.name).into_iter().for_each(|service| service.edition = edition);
             }
             Ok(())
         });
         let world = self.edit(change, answers).await?;
-        let names = world.catalog.active(&find(&world.catalog, &name)?.seat).map(|service| service.name.clone());
+        let names = world.catalog.active(&find(&world.catalog, &name)?.group).map(|service| service.name.clone());
         let ready = self.until_ready(&Vec::from_iter(names), answers).await?;
         let last = if cancel {
             format!("the maintenance of {name} has ended")
@@ -155,9 +156,10 @@ impl Services {
     /// and no lock file stops a server on another node.
     async fn require_no_outsider(&self, name: &Name) -> Outcome<()> {
         let world = self.look().await?;
-        let seat = &find(&world.catalog, name)?.seat;
-        let Some(owner) = world.holder(seat).filter(|_| world.catalog.maintained.contains(seat)) else { return Ok(()) };
-        for Service { name: own, .. } in world.catalog.active(seat).filter(|own| own.home.is_some() && !world.is_ready(&own.name))
+        let group = &find(&world.catalog, name)?.group;
+        let Some(owner) = world.holder(group).filter(|_| world.catalog.maintained.contains(group)) else { return Ok(()) };
+        for Service { name: own, .. } in
+            world.catalog.active(group).filter(|own| own.home.is_some() && !world.is_ready(&own.name))
         {
             if let Some(process) = self.ask::<String>(owner, &Question::Outsider(own.clone())).await {
                 let owner = node_name(&world.config, owner);
@@ -194,7 +196,7 @@ impl Services {
         let (service, mut pace, began) = (find(&before.catalog, &name)?, Pace::new(answers), Instant::now());
         let why = loop {
             let world = self.look().await?;
-            let result = world.live(&service.seat).and_then(|record| record.progress.reloads.get(&name));
+            let result = world.live(&service.group).and_then(|record| record.progress.reloads.get(&name));
             match result.filter(|(edition, _)| *edition >= service.reload) {
                 Some((_, Ok(()))) => return Ok(format!("service {name} has reloaded")),
                 Some((_, Err(why))) => break why.clone(),
@@ -210,8 +212,8 @@ impl Services {
 
     async fn rehearse_group(&self, name: &Name) -> Outcome<()> {
         let world = self.look().await?;
-        let own = &find(&world.catalog, name)?.seat;
-        self.rehearse_everywhere(&world, |seat| seat == own).await;
+        let own = &find(&world.catalog, name)?.group;
+        self.rehearse_everywhere(&world, |group| group == own).await;
         Ok(())
     }
 }

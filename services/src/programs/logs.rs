@@ -46,7 +46,7 @@ impl Services {
         let mut ends = BTreeMap::new();
         loop {
             let world = self.look().await?;
-            let owner = world.records.get(&find(&world.catalog, name)?.seat).and_then(|record| record.node());
+            let owner = world.records.get(&find(&world.catalog, name)?.group).and_then(|record| record.node());
             let mut is_quiet = true;
             if let Some(node) = chosen.or(owner) {
                 match self.excerpt(node, name, ends.get(&node).map_or(Part::Last(lines), |end| Part::From(*end))).await {

@@ -12,7 +12,7 @@ const FAILURES_USUAL: u32 = 2;
 
 impl World {
     pub(crate) fn service_problem(&self, service: &Service, status: &ServiceStatus) -> Option<Problem> {
-        let (name, failures) = (&service.name, self.history(&service.seat).failures.count);
+        let (name, failures) = (&service.name, self.history(&service.group).failures.count);
         let what = format!("service {name} {}", status.reason);
         let logs = format!("'pulsar ha logs {name}' shows its output");
         let failing = |level, what| {
@@ -25,7 +25,7 @@ impl World {
         let down = |level, action| Problem { code: "service_down".into(), level, what: what.clone(), action };
         match (status.state, self.failure_of(service)) {
             (ServiceState::Stopped | ServiceState::Done, _) => None,
-            (state, _) if self.catalog.maintained.contains(&service.seat) && state != ServiceState::Stuck => Some(Problem {
+            (state, _) if self.catalog.maintained.contains(&service.group) && state != ServiceState::Stuck => Some(Problem {
                 code: "service_maintenance".into(),
                 level: Level::Warning,
                 what: format!("service {name} is in maintenance, so Pulsar neither checks nor restarts it"),
@@ -62,9 +62,10 @@ impl World {
 
     /// The name of a node that could run a follower with its group, if the owner cannot.
     fn better_owner(&self, service: &Service) -> Option<String> {
-        let (seat, owner) = (&service.seat, self.holder(&service.seat)?);
-        let place = self.catalog.active(seat).position(|other| other.name == service.name)?;
-        let node = self.others_for(seat, owner).find(|node| self.fit(*node, seat) > place && self.fit(owner, seat) <= place)?;
+        let (group, owner) = (&service.group, self.holder(&service.group)?);
+        let place = self.catalog.active(group).position(|other| other.name == service.name)?;
+        let node =
+            self.others_for(group, owner).find(|node| self.fit(*node, group) > place && self.fit(owner, group) <= place)?;
         Some(node_name(&self.config, node))
     }
 

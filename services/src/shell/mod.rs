@@ -87,7 +87,8 @@ pub struct Site {
 /// The argument of a keeper.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Setup {
-    pub seat: Name,
+    #[serde(rename = "seat")]
+    pub group: Name,
     pub site: Site,
     /// The keeper's own unit.
     pub unit: Option<String>,
@@ -127,14 +128,15 @@ impl Linux {
         *self.means.lock() = Means { allowed, obstacle, has_systemd, has_guards: true, memory_bytes, ..Means::default() };
     }
 
-    async fn launch(&self, seat: &Name) -> io::Result<Link> {
+    async fn launch(&self, group: &Name) -> io::Result<Link> {
         self.site.keepers.create()?;
         let unit =
-            self.site.is_unit.then(|| format!("{KEEPER}-{seat}-{}.service", wire::boot_time().0 / 1_000_000).replace('@', ":"));
+            self.site.is_unit.then(|| format!("{KEEPER}-{group}-{}.service", wire::boot_time().0 / 1_000_000).replace('@', ":"));
         let start_by = wire::boot_time() + START_TIME_MAX * 3 / 4;
-        let setup = serde_json::to_string(&Setup { seat: seat.clone(), site: self.site.clone(), unit: unit.clone(), start_by })?;
+        let setup =
+            serde_json::to_string(&Setup { group: group.clone(), site: self.site.clone(), unit: unit.clone(), start_by })?;
         let mut command = match &unit {
-            Some(unit) => unit::keeper_command(unit, seat, &(self.mounts)().0, &setup),
+            Some(unit) => unit::keeper_command(unit, group, &(self.mounts)().0, &setup),
             None => {
                 let mut command = Command::new(OWN_PROGRAM);
                 command.arg0(KEEPER).args([KEEPER, &setup]);
@@ -147,15 +149,15 @@ impl Linux {
             return Err(io::Error::other(format!("its start {}; see the daemon's log", program::describe(status))));
         }
         loop {
-            match self.reach(seat).await {
+            match self.reach(group).await {
                 Ok(link) => return Ok(link),
                 Err(_) => sleep(POLL).await,
             }
         }
     }
 
-    async fn reach(&self, seat: &Name) -> io::Result<Link> {
-        let (path, _directory) = self.site.keepers.socket(seat)?;
+    async fn reach(&self, group: &Name) -> io::Result<Link> {
+        let (path, _directory) = self.site.keepers.socket(group)?;
         let cluster = self.cluster.clone();
         // Each process adds the pauses of a virtual machine to its own clock. Reading the shared one first can only shorten a permit.
         let translate = move |directive: &mut Directive| {
@@ -225,21 +227,21 @@ impl Machine for Linux {
         self.site.keepers.seats()
     }
 
-    fn start(&self, seat: &Name) -> BoxFuture<'_, Result<Link, String>> {
-        let seat = seat.clone();
+    fn start(&self, group: &Name) -> BoxFuture<'_, Result<Link, String>> {
+        let group = group.clone();
         Box::pin(async move {
-            let started = timeout(START_TIME_MAX, self.launch(&seat)).await;
+            let started = timeout(START_TIME_MAX, self.launch(&group)).await;
             started.unwrap_or_else(|_| Err(io::Error::other("it does not start"))).map_err(|error| {
-                let (path, line) = (log::path(&self.site.logs, &seat), log::note(&format!("{seat} has no keeper: {error}")));
+                let (path, line) = (log::path(&self.site.logs, &group), log::note(&format!("{group} has no keeper: {error}")));
                 spawn_blocking(move || log::append(&path, line.as_bytes()));
                 error.to_string()
             })
         })
     }
 
-    fn connect(&self, seat: &Name) -> BoxFuture<'_, Result<Link, String>> {
-        let seat = seat.clone();
-        Box::pin(async move { self.reach(&seat).await.map_err(|error| error.to_string()) })
+    fn connect(&self, group: &Name) -> BoxFuture<'_, Result<Link, String>> {
+        let group = group.clone();
+        Box::pin(async move { self.reach(&group).await.map_err(|error| error.to_string()) })
     }
 
     fn attach(&self, service: &Name) -> BoxFuture<'_, Option<Pipe>> {
@@ -250,13 +252,13 @@ impl Machine for Linux {
         })
     }
 
-    fn strike(&self, seat: &Name) {
-        self.site.keepers.strike(seat);
+    fn strike(&self, group: &Name) {
+        self.site.keepers.strike(group);
     }
 
-    fn clear(&self, seat: &Name) -> BoxFuture<'_, bool> {
-        let (keepers, seat) = (self.site.keepers.clone(), seat.clone());
-        Box::pin(async move { spawn_blocking(move || keepers.clear(&seat)).await.unwrap_or(false) })
+    fn clear(&self, group: &Name) -> BoxFuture<'_, bool> {
+        let (keepers, group) = (self.site.keepers.clone(), group.clone());
+        Box::pin(async move { spawn_blocking(move || keepers.clear(&group)).await.unwrap_or(false) })
     }
 
     fn log(&self, service: &Name, part: Part) -> BoxFuture<'_, Excerpt> {

@@ -137,7 +137,7 @@ impl Services {
             let world = self.look().await?;
             let Some(leader) = world.catalog.get(name).filter(|own| own.kind() == SeatKind::Leader) else { return Ok(None) };
             let is_present = |((standing, _), part): (&(Standing, u64), &Service)| {
-                *standing != Standing::Absent || world.holder(&part.seat).is_none()
+                *standing != Standing::Absent || world.holder(&part.group).is_none()
             };
             let has_arrived =
                 world.is_ready(name) || world.live(name).is_some_and(|record| record.progress.basis == leader.edition);

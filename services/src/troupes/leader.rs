@@ -231,7 +231,7 @@ impl<'a> Leader<'a> {
                 let own = world.catalog.get(&self.home.service.name).filter(|own| own.born == self.home.service.born);
                 own.iter().for_each(|own| book.council.want(own.edition, &own.spec.command, own.excused == own.edition));
                 for (member, part) in world.catalog.parts(&self.home.service.name).skip(1).enumerate() {
-                    if own.is_some() && world.holder(&part.seat).is_none() {
+                    if own.is_some() && world.holder(&part.group).is_none() {
                         book.council.set_present(member, false);
                     }
                 }
@@ -392,15 +392,15 @@ impl<'a> Leader<'a> {
             Some(trial) => [order, encode(trial)].concat().into(),
             None => order,
         };
-        let seat = own.name.part(member as u16 + 1);
-        let answer = self.home.services.calls.call(&seat, own.born, order, patience);
+        let group = own.name.part(member as u16 + 1);
+        let answer = self.home.services.calls.call(&group, own.born, order, patience);
         // The other members may wait for this one's image, so a death must end the wait.
         let mut worlds = self.home.services.world.subscribe();
-        let had_owner = worlds.borrow().as_ref().is_some_and(|world| world.holder(&seat).is_some());
+        let had_owner = worlds.borrow().as_ref().is_some_and(|world| world.holder(&group).is_some());
         tokio::select! {
             biased;
             answer = answer => answer,
-            _ = async { worlds.wait_for(|world| world.as_ref().is_some_and(|world| world.holder(&seat).is_none())).await.map(drop) }, if had_owner => None,
+            _ = async { worlds.wait_for(|world| world.as_ref().is_some_and(|world| world.holder(&group).is_none())).await.map(drop) }, if had_owner => None,
         }
     }
 

@@ -23,8 +23,8 @@ impl Service {
 
 impl Catalog {
     /// A troupe does without a member for a while, so that one needs no other node before it yields.
-    pub(crate) fn is_member(&self, seat: &Name) -> bool {
-        self.get(seat).and_then(Service::as_member).is_some()
+    pub(crate) fn is_member(&self, group: &Name) -> bool {
+        self.get(group).and_then(Service::as_member).is_some()
     }
 }
 
@@ -37,17 +37,17 @@ impl World {
         let is_sibling = move |other: &&Service| {
             whole.is_some() && other.as_member().is_some() && other.name != member.name && Some(other.name.whole()) == whole
         };
-        self.catalog.services.iter().filter(is_sibling).filter(move |other| self.holder(&other.seat).is_some_and(is_close))
+        self.catalog.services.iter().filter(is_sibling).filter(move |other| self.holder(&other.group).is_some_and(is_close))
     }
 
     /// Whether a member has raced with another one for its place. The first of the two stays.
-    pub(crate) fn must_give_way(&self, node: NodeId, seat: &Name) -> bool {
-        self.catalog.get(seat).is_some_and(|own| self.rivals(node, own).any(|other| other.name < own.name))
+    pub(crate) fn must_give_way(&self, node: NodeId, group: &Name) -> bool {
+        self.catalog.get(group).is_some_and(|own| self.rivals(node, own).any(|other| other.name < own.name))
     }
 
     /// The node whose death has freed a member's seat, and how long the other nodes leave the seat to it.
-    pub(crate) fn awaited(&self, seat: &Name) -> Option<(NodeId, Duration)> {
-        let time = self.catalog.get(seat)?.as_member()?.replace_after;
-        Some((self.records.get(seat).filter(|record| record.mark != Mark::Released)?.node()?, time))
+    pub(crate) fn awaited(&self, group: &Name) -> Option<(NodeId, Duration)> {
+        let time = self.catalog.get(group)?.as_member()?.replace_after;
+        Some((self.records.get(group).filter(|record| record.mark != Mark::Released)?.node()?, time))
     }
 }

@@ -70,7 +70,7 @@ impl Roster {
 
 impl World {
     pub(crate) fn roster(&self, leader: &Service) -> Option<&Roster> {
-        self.live(&leader.seat)?.progress.roster.as_ref()
+        self.live(&leader.group)?.progress.roster.as_ref()
     }
 
     /// The members of a troupe, each with the number of its calls.
@@ -78,7 +78,7 @@ impl World {
         let said = self.roster(leader).map_or(&[][..], |roster| &roster.members);
         self.catalog.parts(&leader.name).filter(|part| part.kind() == SeatKind::Member).enumerate().map(|(at, part)| {
             let (standing, applied) =
-                said.get(at).copied().filter(|_| self.holder(&part.seat).is_some()).unwrap_or((Standing::Absent, 0));
+                said.get(at).copied().filter(|_| self.holder(&part.group).is_some()).unwrap_or((Standing::Absent, 0));
             (part, standing, applied)
         })
     }
@@ -91,7 +91,7 @@ impl World {
             summary.reason = "refuses calls".into();
         }
         for (part, state, applied) in self.members(leader) {
-            let node = self.holder(&part.seat).map(|node| node_name(&self.config, node));
+            let node = self.holder(&part.group).map(|node| node_name(&self.config, node));
             summary.members.push(MemberStatus { node, state, applied });
         }
     }

@@ -114,13 +114,13 @@ impl Floor {
     /// Ends a keeper, or one of its programs.
     pub(super) fn crash_something(&mut self, node: usize, is_keeper: bool) {
         let keepers = &mut self.hosts[node].keepers;
-        let Some(seat) = self.rng.pick(&Vec::from_iter(keepers.keys().cloned())).cloned() else { return };
+        let Some(group) = self.rng.pick(&Vec::from_iter(keepers.keys().cloned())).cloned() else { return };
         if is_keeper {
-            keepers.remove(&seat);
-        } else if let Some((member, _)) = &keepers[&seat].cell {
+            keepers.remove(&group);
+        } else if let Some((member, _)) = &keepers[&group].cell {
             member.lock().program().crash();
-        } else if let Some(name) = self.rng.pick(&Vec::from_iter(keepers[&seat].programs.keys().cloned())) {
-            let _ = keepers[&seat].news.send(News::Program(Input::Exited(name.clone(), Reason::Other("has crashed".into()))));
+        } else if let Some(name) = self.rng.pick(&Vec::from_iter(keepers[&group].programs.keys().cloned())) {
+            let _ = keepers[&group].news.send(News::Program(Input::Exited(name.clone(), Reason::Other("has crashed".into()))));
         }
     }
 
@@ -145,8 +145,9 @@ impl Floor {
     fn check(&mut self) {
         let mut owners = BTreeMap::new();
         for (node, host) in self.hosts.iter().enumerate() {
-            for (seat, keeper) in &host.keepers {
-                let mut things = Vec::from_iter((host.clock.now() < keeper.core.until()).then(|| format!("a permit for {seat}")));
+            for (group, keeper) in &host.keepers {
+                let mut things =
+                    Vec::from_iter((host.clock.now() < keeper.core.until()).then(|| format!("a permit for {group}")));
                 // A machine that thaws may run its programs until its keeper has had its turn. The manual names that limit.
                 if !keeper.is_frozen && host.frozen_until + Duration::from_millis(2 * LAG_MS) <= Instant::now() {
                     for (name, member) in &keeper.programs {
@@ -167,12 +168,12 @@ impl Floor {
     fn step(
         &mut self,
         node: usize,
-        seat: &Name,
+        group: &Name,
         own: &mpsc::WeakUnboundedSender<News>,
         mut input: Input,
     ) -> Option<(Report, Duration)> {
         let (host, own) = (&mut self.hosts[node], own.upgrade()?);
-        let keeper = host.keepers.get_mut(seat).filter(|keeper| keeper.news.same_channel(&own))?;
+        let keeper = host.keepers.get_mut(group).filter(|keeper| keeper.news.same_channel(&own))?;
         match (&mut input, self.planted) {
             (Input::Gone(name), _) => (_, keeper.cell) = (keeper.programs.remove(name), None),
             (Input::Directive(Directive { permit, .. }), Some(Planted::LongPermits)) => permit.until = permit.until + 2 * TICK,
@@ -211,7 +212,7 @@ impl Floor {
                 Action::Stop(name, _) => (Input::Gone(name), 1500),
                 Action::Kill(name) => (Input::Gone(name), 20),
                 Action::Note(..) => continue,
-                Action::Abort => return host.keepers.remove(seat).and(None),
+                Action::Abort => return host.keepers.remove(group).and(None),
             };
             let (news, delay) = (own.downgrade(), Duration::from_millis(self.rng.below(longest_ms)));
             tokio::spawn(async move {
@@ -230,7 +231,7 @@ fn needs_program(spec: &Spec) -> bool {
 }
 
 /// The keeper's process.
-async fn keep(machine: SimMachine, seat: Name, own: mpsc::WeakUnboundedSender<News>, mut news: mpsc::UnboundedReceiver<News>) {
+async fn keep(machine: SimMachine, group: Name, own: mpsc::WeakUnboundedSender<News>, mut news: mpsc::UnboundedReceiver<News>) {
     let (mut daemon, mut pause, mut told) = (None::<Connection>, TICK, None);
     loop {
         let is_mute = machine.floor.lock().hosts[machine.node].mute_until > Instant::now();
@@ -258,7 +259,7 @@ async fn keep(machine: SimMachine, seat: Name, own: mpsc::WeakUnboundedSender<Ne
         if thaws > Instant::now() {
             sleep_until(thaws).await;
         }
-        let Some((report, next)) = machine.floor.lock().step(machine.node, &seat, &own, input) else { return };
+        let Some((report, next)) = machine.floor.lock().step(machine.node, &group, &own, input) else { return };
         if told.as_ref() != Some(&report) && daemon.as_ref().is_some_and(|(reports, _)| reports.try_send(report.clone()).is_ok())
         {
             told = Some(report);
@@ -275,17 +276,17 @@ pub(super) struct SimMachine {
 }
 
 impl SimMachine {
-    fn pipe(&self, seat: &Name) -> Option<Pipe> {
+    fn pipe(&self, group: &Name) -> Option<Pipe> {
         let ((to, mut orders), (reports, from), floor) = (mpsc::channel(1), mpsc::channel(1), self.floor.lock());
-        let keeper = floor.hosts[self.node].keepers.get(seat)?;
+        let keeper = floor.hosts[self.node].keepers.get(group)?;
         let (member, mut alive) = keeper.cell.as_ref().map(|(member, alive)| (member.clone(), alive.subscribe()))?;
-        let (born, machine, seat) = (keeper.programs.get(seat)?.born, self.clone(), seat.clone());
+        let (born, machine, group) = (keeper.programs.get(group)?.born, self.clone(), group.clone());
         let serve = async move {
             reports.send(FromCell::Hello(born, None)).await.ok()?;
             while let Some(ToCell::Order(order, may_copy)) = orders.recv().await {
                 let lag = Duration::from_millis(machine.floor.lock().rng.below(LAG_MS / 8));
                 sleep(lag).await;
-                while machine.is_frozen(&seat) {
+                while machine.is_frozen(&group) {
                     sleep(TICK).await;
                 }
                 let report = member.lock().obey(&order, may_copy);
@@ -293,9 +294,9 @@ impl SimMachine {
                     let floor = machine.floor.lock();
                     let _ = floor.hosts[machine.node]
                         .keepers
-                        .get(&seat)?
+                        .get(&group)?
                         .news
-                        .send(News::Program(Input::Exited(seat.clone(), Reason::Other("has quit".into()))));
+                        .send(News::Program(Input::Exited(group.clone(), Reason::Other("has quit".into()))));
                 }
                 reports.send(FromCell::Member(report?)).await.ok()?;
             }
@@ -311,15 +312,15 @@ impl SimMachine {
         Some(Pipe { to, from })
     }
 
-    fn is_frozen(&self, seat: &Name) -> bool {
+    fn is_frozen(&self, group: &Name) -> bool {
         let host = &self.floor.lock().hosts[self.node];
-        host.frozen_until > Instant::now() || host.keepers.get(seat).is_some_and(|keeper| keeper.is_frozen)
+        host.frozen_until > Instant::now() || host.keepers.get(group).is_some_and(|keeper| keeper.is_frozen)
     }
 
-    fn link(&self, seat: &Name) -> Result<Link, String> {
+    fn link(&self, group: &Name) -> Result<Link, String> {
         let ((directives, from_daemon), (to_daemon, reports)) = (mpsc::channel(64), mpsc::channel(64));
         let floor = self.floor.lock();
-        let keeper = floor.hosts[self.node].keepers.get(seat).ok_or("it is gone")?;
+        let keeper = floor.hosts[self.node].keepers.get(group).ok_or("it is gone")?;
         let _ = keeper.news.send(News::Connected((to_daemon, from_daemon)));
         Ok(Link { directives, reports })
     }
@@ -354,29 +355,29 @@ impl Machine for SimMachine {
         self.floor.lock().hosts[self.node].keepers.keys().cloned().collect()
     }
 
-    fn start(&self, seat: &Name) -> BoxFuture<'_, Result<Link, String>> {
+    fn start(&self, group: &Name) -> BoxFuture<'_, Result<Link, String>> {
         let (news, inbox) = mpsc::unbounded_channel();
-        tokio::spawn(keep(self.clone(), seat.clone(), news.downgrade(), inbox));
+        tokio::spawn(keep(self.clone(), group.clone(), news.downgrade(), inbox));
         let mut floor = self.floor.lock();
         let core = Keeper::new(floor.hosts[self.node].clock.now());
         let process = Process { core, news, programs: BTreeMap::new(), terms: BTreeMap::new(), cell: None, is_frozen: true };
-        if floor.hosts[self.node].keepers.insert(seat.clone(), process).is_some() {
-            floor.violation.get_or_insert(format!("n{} has two keepers for {seat}", self.node + 1));
+        if floor.hosts[self.node].keepers.insert(group.clone(), process).is_some() {
+            floor.violation.get_or_insert(format!("n{} has two keepers for {group}", self.node + 1));
         }
         drop(floor);
-        self.connect(seat)
+        self.connect(group)
     }
 
-    fn connect(&self, seat: &Name) -> BoxFuture<'_, Result<Link, String>> {
-        Box::pin(std::future::ready(self.link(seat)))
+    fn connect(&self, group: &Name) -> BoxFuture<'_, Result<Link, String>> {
+        Box::pin(std::future::ready(self.link(group)))
     }
 
-    fn strike(&self, seat: &Name) {
-        self.floor.lock().hosts[self.node].keepers.remove(seat);
+    fn strike(&self, group: &Name) {
+        self.floor.lock().hosts[self.node].keepers.remove(group);
     }
 
-    fn clear(&self, seat: &Name) -> BoxFuture<'_, bool> {
-        self.strike(seat);
+    fn clear(&self, group: &Name) -> BoxFuture<'_, bool> {
+        self.strike(group);
         Box::pin(std::future::ready(true))
     }
 

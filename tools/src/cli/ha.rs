@@ -411,10 +411,10 @@ fn problems(place: &Place, name: Option<&Name>, as_json: bool) -> Outcome<u8> {
 
 fn show(items: &[ServiceStatus], _: bool) {
     let row = |item: &ServiceStatus| {
-        let ServiceStatus { name, state, node, term, seat, addresses, reason, checkpoint_at, .. } = item.clone();
+        let ServiceStatus { name, state, node, term, group, addresses, reason, checkpoint_at, .. } = item.clone();
         let at = checkpoint_at.filter(|_| reason.is_empty() && state != ServiceState::Done);
         let reason = at.map_or(reason, |at| format!("its checkpoint is {} s old", unix_seconds().saturating_sub(at)));
-        vec![name, state.to_string(), node.unwrap_or_else(|| "-".into()), term.to_string(), seat, addresses.join(","), reason]
+        vec![name, state.to_string(), node.unwrap_or_else(|| "-".into()), term.to_string(), group, addresses.join(","), reason]
     };
     table(&["NAME", "STATE", "NODE", "TERM", "GROUP", "ADDRESSES", "REASON"], items.iter().map(row));
 }

@@ -10,9 +10,9 @@ const REPORTED_MAX: usize = 64;
 /// The maximum number of programs that the answer names.
 const IN_ANSWER_MAX: usize = 3;
 
-/// The barred processes of one service, or else of one session.
+/// The blocked processes of one service, or else of one session.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct BarStatus {
+pub struct BlockedStatus {
     /// Name of their node.
     pub node: String,
     /// Name of the file system that refuses their calls.
@@ -29,17 +29,17 @@ pub struct BarStatus {
     pub reason: BlockReason,
 }
 
-impl BarStatus {
-    /// Groups the barred processes of a node's file systems. Leaves out those that have met no refusal: a program that only
+impl BlockedStatus {
+    /// Groups the blocked processes of a node's file systems. Leaves out those that have met no refusal: a program that only
     /// appends to a log with a loss never meets one.
-    pub(crate) fn sum_up<'a>(node: &str, blocked: impl Iterator<Item = (&'a str, Vec<BlockedProgram>)>) -> Vec<BarStatus> {
+    pub(crate) fn sum_up<'a>(node: &str, blocked: impl Iterator<Item = (&'a str, Vec<BlockedProgram>)>) -> Vec<BlockedStatus> {
         let mut groups = BTreeMap::new();
         for (fs, mut programs) in blocked {
             programs.sort();
             for BlockedProgram { pid, session, command, unit, reason, .. } in programs.into_iter().filter(|p| p.was_refused) {
                 let session = (!unit.as_ref().is_some_and(|unit| unit.ends_with(".service"))).then_some(session);
                 let key = (session, unit.clone(), fs);
-                let first = || BarStatus { node: node.into(), fs: fs.into(), unit, command, pid, processes: 0, reason };
+                let first = || BlockedStatus { node: node.into(), fs: fs.into(), unit, command, pid, processes: 0, reason };
                 let group = groups.entry(key).or_insert_with(first);
                 (group.processes, group.reason) = (group.processes + 1, group.reason.min(reason));
             }
@@ -53,17 +53,19 @@ impl BarStatus {
     }
 }
 
-/// Adds the barred programs to the report.
-pub(super) fn report(status: &mut Status, blocked: &[BarStatus]) {
+/// Adds the blocked programs to the report.
+pub(super) fn report(status: &mut Status, blocked: &[BlockedStatus]) {
     status.blocked = blocked.to_vec();
     status.blocked.sort_by(|a, b| (&a.node, &a.fs).cmp(&(&b.node, &b.fs)));
-    for bars in status.blocked.chunk_by(|a, b| (&a.node, &a.fs) == (&b.node, &b.fs)) {
-        let programs = Vec::from_iter(bars.iter().map(|bar| format!("{}: {}", bar.name(), bar.reason))).join("; ");
-        let what = format!("after a loss, node {} refuses calls of these programs in {}: {programs}", bars[0].node, bars[0].fs);
+    for of_mount in status.blocked.chunk_by(|a, b| (&a.node, &a.fs) == (&b.node, &b.fs)) {
+        let programs =
+            Vec::from_iter(of_mount.iter().map(|program| format!("{}: {}", program.name(), program.reason))).join("; ");
+        let what =
+            format!("after a loss, node {} refuses calls of these programs in {}: {programs}", of_mount[0].node, of_mount[0].fs);
         let action = "kill these programs and start them again, or let the setting 'restart_units' do that; in a shell, log in again, or put 'setsid -w' before a command; 'pulsar losses' lists the files";
         status.problems.push(Problem { code: "programs_barred".into(), level: Level::Warning, what, action: action.into() });
     }
-    let names = BTreeSet::from_iter(blocked.iter().map(|bar| format!("{} on {}", bar.name(), bar.node)));
+    let names = BTreeSet::from_iter(blocked.iter().map(|program| format!("{} on {}", program.name(), program.node)));
     if !names.is_empty() && status.writes_accepted.level == Level::Ok {
         let more = (names.len() > IN_ANSWER_MAX).then(|| "and others".to_owned());
         let named = list(names.iter().take(IN_ANSWER_MAX).cloned().chain(more));
@@ -82,11 +84,11 @@ mod tests {
     }
 
     fn status_with(programs: Vec<BlockedProgram>) -> Status {
-        assess(&view(three()), &Facts { blocked: BarStatus::sum_up("n2", [("data", programs)].into_iter()), ..facts() })
+        assess(&view(three()), &Facts { blocked: BlockedStatus::sum_up("n2", [("data", programs)].into_iter()), ..facts() })
     }
 
     #[test]
-    fn status_names_barred_programs_and_units() {
+    fn status_names_blocked_programs_and_units() {
         let status = status_with(vec![
             process(8, "worker", Some("db.service"), BlockReason::SpoiledFile),
             process(7, "db", Some("db.service"), BlockReason::UndoneChange),

@@ -192,7 +192,7 @@ fn of_voters(config: &Config, add: Add<'_>) {
     }
 }
 
-/// The file systems that lack copies because there is no room for them, each with the nodes on which room would help.
+/// The file systems that lack copies because there is no space for them, each with the nodes on which space would help.
 fn lacking(config: &Config) -> BTreeMap<String, VecSet<NodeId>> {
     let mut lacking = BTreeMap::<String, VecSet<NodeId>>::new();
     let Some(end) = config.lacking().next().map(|_| cluster::planner::mended(config)) else { return lacking };

@@ -3,7 +3,7 @@
 use crate::report::states::{ServiceState, Standing};
 use serde::{Deserialize, Serialize};
 
-/// The kinds of things that run on seats.
+/// The kinds of things that run on resource groups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ServiceKind {
@@ -30,8 +30,9 @@ impl ServiceKind {
 /// One partition of a store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionStatus {
-    /// Its seat.
-    pub seat: String,
+    /// Its resource group.
+    #[serde(rename = "seat")]
+    pub group: String,
     /// Its state.
     pub state: ServiceState,
     /// Its owner.
@@ -49,7 +50,7 @@ pub struct PartitionStatus {
 /// One member of a troupe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberStatus {
-    /// The node that holds its seat.
+    /// The node that holds its resource group.
     pub node: Option<String>,
     /// Its state.
     pub state: Standing,
@@ -65,14 +66,15 @@ pub struct ServiceStatus {
     pub name: String,
     /// Its state.
     pub state: ServiceState,
-    /// The node that holds its seat.
+    /// The node that holds its resource group.
     pub node: Option<String>,
-    /// The number of owners that its seat has had.
+    /// The number of owners that its resource group has had.
     pub term: u64,
     /// Why it is not running, as the end of a sentence about the service.
     pub reason: String,
     /// The first service of its group.
-    pub seat: String,
+    #[serde(rename = "seat")]
+    pub group: String,
     /// Its addresses.
     pub addresses: Vec<String>,
     /// The number of its starts on all nodes.

@@ -5,7 +5,7 @@
 //! - It waits for disks, and older work on its node ends. That work was ahead of it. Newer work does not count, so a busy
 //!   node hides no hang.
 //! - It waits for disks, and one of them *creeps*: no reply comes, but that disk or its link moves bytes for this node.
-//! - It waits for room in the pool, and some node clears vacated areas.
+//! - It waits for space in the pool, and some node clears vacated areas.
 //! - It waits for other work, and some node has a long wait that advances. It may be waiting for that one. That excuses no
 //!   late mirror while a write of this node has stalled on a disk.
 //!
@@ -51,8 +51,8 @@ pub enum Waiter {
     Call(u64, &'static str),
     /// The node's resyncs, which take turns.
     Resync,
-    /// The clearing of areas that copies have vacated.
-    Clearing,
+    /// The zeroing of areas that copies have vacated.
+    Zeroing,
 }
 
 /// The thing that a waiter waits for.
@@ -309,7 +309,7 @@ impl Names<'_> {
             Waiter::MirrorWrites(_) => ("a write".into(), Level::Bad, FOLLOW_CHAIN),
             Waiter::Call(_, name) => (format!("the call '{name}'"), Level::Bad, self.advice_for_call(stall.on)),
             Waiter::Resync => ("the resync".into(), Level::Warning, CHECK_PATH),
-            Waiter::Clearing => ("the clearing of vacated space".into(), Level::Warning, FOLLOW_CHAIN),
+            Waiter::Zeroing => ("the clearing of vacated space".into(), Level::Warning, FOLLOW_CHAIN),
         };
         let (node, seconds) = (node_name(self.config, self.me), stall.idle.as_secs());
         let more = if more > 0 { format!(" (and {more} more)") } else { String::new() };
@@ -326,7 +326,7 @@ impl Names<'_> {
                 let copies = self.config.mirrors.get(&mirror).into_iter().flat_map(|info| &info.members);
                 list(copies.filter(|copy| copy.state == MemberState::InSync).map(|copy| self.disk(copy.disk)))
             }
-            (Waiter::Clearing, _) => "a disk of this node".into(),
+            (Waiter::Zeroing, _) => "a disk of this node".into(),
             (_, Awaited::Layer(layer)) => format!("the layer '{}' of this node", layer_name(layer)),
             (_, Awaited::Others(layer)) => format!("the layer '{}' of other nodes", layer_name(layer)),
             (_, Awaited::Cause(Cause::Cluster)) => "the majority, or the recovery of the epoch".into(),
@@ -453,7 +453,7 @@ mod tests {
     }
 
     /// The seconds of one minute in which the only call has stalled.
-    fn stalled_beside_clearing(cause: impl Fn(u64) -> Cause, cleared: impl Fn(u64) -> u64) -> Vec<u64> {
+    fn stalled_beside_zeroing(cause: impl Fn(u64) -> Cause, cleared: impl Fn(u64) -> u64) -> Vec<u64> {
         let mut watch = Watch::default();
         let has_stalled = |&second: &u64| {
             let waits = [call(1, cause(second), 0)].into();
@@ -464,28 +464,28 @@ mod tests {
     }
 
     #[test]
-    fn clearing_excuses_only_waits_for_the_pool() {
+    fn zeroing_excuses_only_waits_for_the_pool() {
         for (cause, stalled) in [(Cause::Pool, 0..0), (Cause::Space, 10..60), (Cause::Token(FILE), 10..60)] {
-            assert_eq!(stalled_beside_clearing(|_| cause, |second| second), Vec::from_iter(stalled), "{cause:?}");
+            assert_eq!(stalled_beside_zeroing(|_| cause, |second| second), Vec::from_iter(stalled), "{cause:?}");
         }
     }
 
     #[test]
-    fn waits_for_the_pool_follow_the_clearing() {
-        let stalled = stalled_beside_clearing(|_| Cause::Pool, |second| second.clamp(20, 40) - 20);
+    fn waits_for_the_pool_follow_the_zeroing() {
+        let stalled = stalled_beside_zeroing(|_| Cause::Pool, |second| second.clamp(20, 40) - 20);
         assert_eq!(stalled, Vec::from_iter((10..=20).chain(50..60)));
     }
 
     #[test]
-    fn clearing_counts_also_during_a_search() {
+    fn zeroing_counts_also_during_a_search() {
         let searching = |second| if second % 4 == 0 { Cause::Space } else { Cause::Pool };
-        assert_eq!(stalled_beside_clearing(searching, |second| second / 4), [0; 0]);
+        assert_eq!(stalled_beside_zeroing(searching, |second| second / 4), [0; 0]);
     }
 
     #[test]
-    fn old_clearing_ends_no_stall() {
+    fn old_zeroing_ends_no_stall() {
         let cause = |second| if second < 30 { Cause::Space } else { Cause::Pool };
-        assert_eq!(stalled_beside_clearing(cause, |second| second.min(15)), Vec::from_iter(10..60));
+        assert_eq!(stalled_beside_zeroing(cause, |second| second.min(15)), Vec::from_iter(10..60));
     }
 
     #[test]

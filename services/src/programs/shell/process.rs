@@ -48,7 +48,7 @@ impl Shared {
     pub(super) fn trace(&self, change: impl FnOnce(&mut Traces)) -> io::Result<()> {
         let mut traces = self.traces.lock();
         change(&mut traces);
-        self.setup.site.keepers.save(&self.setup.seat, &traces)
+        self.setup.site.keepers.save(&self.setup.group, &traces)
     }
 
     /// Fails if the programs may still run.
@@ -89,8 +89,8 @@ pub(crate) fn main(setup: &OsStr) -> io::Result<()> {
         nix::unistd::daemon(false, true)?;
     }
     nix::sys::prctl::set_name(&CString::new(KEEPER)?)?;
-    let traces = Traces::new(Cgroup::own()?.child(&format!("pulsar-{}-{}", setup.seat, std::process::id())));
-    setup.site.keepers.save(&setup.seat, &traces)?;
+    let traces = Traces::new(Cgroup::own()?.child(&format!("pulsar-{}-{}", setup.group, std::process::id())));
+    setup.site.keepers.save(&setup.group, &traces)?;
     traces.cgroup.child("keeper").add(std::process::id())?;
     traces.programs().create()?;
     let (clock, (inputs, inbox)) = (Arc::new(BootClock::default()), mpsc::unbounded_channel());
@@ -127,7 +127,7 @@ impl Process {
     /// Returns when the keeper must kill whatever is left, and exit.
     async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Input>) -> io::Result<()> {
         let (mut terminate, _hangup) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
-        let (path, _directory) = self.shared.setup.site.keepers.socket(&self.shared.setup.seat)?;
+        let (path, _directory) = self.shared.setup.site.keepers.socket(&self.shared.setup.group)?;
         let _ = std::fs::remove_file(&path);
         let listener = UnixListener::bind(path)?;
         let (mut daemon, mut told) = (None::<Connection>, None);

@@ -96,13 +96,13 @@ impl Keepers {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0)
     }
 
-    fn file(&self, seat: &Name, extension: &str) -> PathBuf {
-        self.0.join(format!("{seat}.{extension}"))
+    fn file(&self, group: &Name, extension: &str) -> PathBuf {
+        self.0.join(format!("{group}.{extension}"))
     }
 
     /// The path of a keeper's socket. It is short enough for a socket address, and valid while the directory is open.
-    pub(crate) fn socket(&self, seat: &Name) -> io::Result<(PathBuf, File)> {
-        self.short_path(seat, "sock")
+    pub(crate) fn socket(&self, group: &Name) -> io::Result<(PathBuf, File)> {
+        self.short_path(group, "sock")
     }
 
     /// The same for the cell of a service.
@@ -122,13 +122,13 @@ impl Keepers {
 
     /// The units that the keepers run.
     pub(crate) fn units(&self) -> Vec<String> {
-        self.seats().iter().filter_map(|seat| self.load(seat)).flat_map(|traces| traces.units).map(|unit| unit.name).collect()
+        self.seats().iter().filter_map(|group| self.load(group)).flat_map(|traces| traces.units).map(|unit| unit.name).collect()
     }
 
     /// The services that have a process outside their control group, each with a sentence about it.
     pub(super) fn escapes(&self) -> BTreeMap<Name, String> {
         let mut found = BTreeMap::new();
-        for traces in self.seats().iter().filter_map(|seat| self.load(seat)) {
+        for traces in self.seats().iter().filter_map(|group| self.load(group)) {
             // The keeper of an earlier version knows no descendants.
             let groups = traces.programs().children().filter(|_| traces.descendants.is_empty());
             let left = groups.filter(|group| group.child("main").exists() && group.child("main").is_empty());
@@ -142,7 +142,7 @@ impl Keepers {
 
     /// Whether the control group with this path belongs to a keeper, or to one of its units. `None` stands for any group.
     pub fn fence(&self, group: Option<&str>) -> bool {
-        let all = Vec::from_iter(self.seats().iter().filter_map(|seat| self.load(seat)));
+        let all = Vec::from_iter(self.seats().iter().filter_map(|group| self.load(group)));
         if all.is_empty() {
             return false;
         }
@@ -150,30 +150,30 @@ impl Keepers {
         all.iter().any(|traces| traces.cgroup.contains(&group) || traces.units.iter().any(|unit| unit.cgroup.contains(&group)))
     }
 
-    pub(super) fn save(&self, seat: &Name, traces: &Traces) -> io::Result<()> {
-        let new = self.file(seat, "new");
+    pub(super) fn save(&self, group: &Name, traces: &Traces) -> io::Result<()> {
+        let new = self.file(group, "new");
         let saved =
-            std::fs::write(&new, serde_json::to_vec(traces)?).and_then(|()| std::fs::rename(&new, self.file(seat, "json")));
+            std::fs::write(&new, serde_json::to_vec(traces)?).and_then(|()| std::fs::rename(&new, self.file(group, "json")));
         saved.map_err(failed(format!("cannot write to {}", self.0.display())))
     }
 
-    fn load(&self, seat: &Name) -> Option<Traces> {
-        serde_json::from_slice(&std::fs::read(self.file(seat, "json")).ok()?)
+    fn load(&self, group: &Name) -> Option<Traces> {
+        serde_json::from_slice(&std::fs::read(self.file(group, "json")).ok()?)
             .ok()
             .filter(|traces: &Traces| traces.boot == linux::boot_id())
     }
 
     /// Kills a keeper together with its programs. It would otherwise start them again.
-    pub(crate) fn strike(&self, seat: &Name) {
-        self.load(seat).iter().for_each(|traces| traces.cgroup.kill());
+    pub(crate) fn strike(&self, group: &Name) {
+        self.load(group).iter().for_each(|traces| traces.cgroup.kill());
         // The keeper may have listed another unit until then.
-        self.load(seat).iter().for_each(|traces| _ = traces.strike_outside());
+        self.load(group).iter().for_each(|traces| _ = traces.strike_outside());
     }
 
     /// Strikes, and removes all traces. Returns false if a process is still there.
-    pub(crate) fn clear(&self, seat: &Name) -> bool {
-        self.strike(seat);
-        if let Some(traces) = self.load(seat) {
+    pub(crate) fn clear(&self, group: &Name) -> bool {
+        self.strike(group);
+        if let Some(traces) = self.load(group) {
             // A dying keeper may still add an address.
             let is_dead = traces.cgroup.is_empty();
             if !(traces.clear_programs() && is_dead) {
@@ -181,14 +181,14 @@ impl Keepers {
             }
             traces.cgroup.remove();
         }
-        ["sock", "cell", "new", "json"].into_iter().for_each(|extension| _ = std::fs::remove_file(self.file(seat, extension)));
+        ["sock", "cell", "new", "json"].into_iter().for_each(|extension| _ = std::fs::remove_file(self.file(group, extension)));
         true
     }
 
     /// Ends all keepers and their programs, while no daemon runs. Returns false if a process survives.
     pub fn clear_all(&self) -> bool {
         for _ in 0..ROUNDS.1 {
-            if self.seats().iter().filter(|seat| !self.clear(seat)).count() == 0 {
+            if self.seats().iter().filter(|group| !self.clear(group)).count() == 0 {
                 let _ = std::fs::remove_dir(&self.0);
                 return true;
             }

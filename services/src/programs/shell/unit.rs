@@ -136,9 +136,9 @@ fn mount_unit(dir: &str) -> String {
 }
 
 /// The command that starts a keeper as a unit. At a shutdown, systemd then stops the keeper before the mounts and the network.
-pub(crate) fn keeper_command(unit: &str, seat: &Name, mounts: &[(String, String)], setup: &str) -> tokio::process::Command {
+pub(crate) fn keeper_command(unit: &str, group: &Name, mounts: &[(String, String)], setup: &str) -> tokio::process::Command {
     let mut command = tokio::process::Command::new("systemd-run");
-    command.args(["--quiet", "--collect", "--unit", unit, "--description", &format!("Pulsar's keeper of {seat}")]);
+    command.args(["--quiet", "--collect", "--unit", unit, "--description", &format!("Pulsar's keeper of {group}")]);
     let mounts = mounts.iter().map(|(_, dir)| mount_unit(dir)).filter(|unit| unit.len() < 256);
     let after = ["pulsard.service".into(), "network.target".into()].into_iter().chain(mounts).map(|unit| format!("After={unit}"));
     let fixed =

@@ -60,7 +60,7 @@ enum Block {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Pool {
     Empty,
-    Clearing,
+    Zeroing,
     /// The nodes have cleared too little for an extension.
     Scarce,
     Ready,
@@ -125,7 +125,7 @@ impl State {
             _ if self.is_withholding => Some(Cause::Promise),
             Block::Loading if self.is_hung => Some(MIRROR),
             Block::Asked if self.is_hung => Some(TOKEN),
-            _ if matches!(self.pool, Pool::Clearing | Pool::Scarce) => Some(Cause::Pool),
+            _ if matches!(self.pool, Pool::Zeroing | Pool::Scarce) => Some(Cause::Pool),
             _ => (self.block == Block::Removed && self.is_hung).then_some(Cause::Notice),
         }
     }
@@ -134,7 +134,7 @@ impl State {
         let revision = |number| Revision(if bug == Some(Bug::NoRevisions) { 0 } else { number });
         let (free_space, space_soon) = match self.pool {
             Pool::Empty => (0, 0),
-            Pool::Clearing => (0, 16),
+            Pool::Zeroing => (0, 16),
             Pool::Scarce => (8, 16),
             Pool::Ready => (16, 16),
         };
@@ -217,7 +217,7 @@ impl State {
     fn disturb(&mut self, action: Action) -> Option<()> {
         let (is_entered, is_open) = (self.entered == self.revision, !matches!(self.block, Block::Suspect | Block::Away));
         match (action, self.block, self.pool) {
-            (Action::Clear, _, Pool::Clearing | Pool::Scarce) => self.pool = Pool::Ready,
+            (Action::Clear, _, Pool::Zeroing | Pool::Scarce) => self.pool = Pool::Ready,
             // The end of a repair begins no revision.
             (Action::Return, Block::Suspect, _) => self.block = Block::Unleased,
             (Action::Return, Block::Away, _) => (self.block, self.revision) = (Block::Unleased, self.revision + 1),
@@ -228,7 +228,7 @@ impl State {
             (Action::Release(true), Block::Mine | Block::Unleased | Block::Foreign, Pool::Empty)
                 if is_entered && self.is_withholding =>
             {
-                (self.block, self.pool, self.revision) = (Block::Nowhere, Pool::Clearing, self.revision + 1);
+                (self.block, self.pool, self.revision) = (Block::Nowhere, Pool::Zeroing, self.revision + 1);
             }
             (Action::HangOrThaw, ..) => self.is_hung ^= true,
             (Action::LoseOrRegainLease, ..) => self.is_cut_off ^= true,
@@ -246,7 +246,7 @@ impl Model for SpaceModel {
     fn init_states(&self) -> Vec<State> {
         use Block::*;
         let blocks = [Nowhere, OtherUse, Leaving, Unleased, Foreign, Removed, Suspect, Away];
-        let pools = [Pool::Empty, Pool::Clearing, Pool::Scarce, Pool::Ready];
+        let pools = [Pool::Empty, Pool::Zeroing, Pool::Scarce, Pool::Ready];
         let state = |goal, block, pool| State {
             goal,
             search: Search::new(goal),

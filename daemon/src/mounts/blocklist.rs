@@ -4,7 +4,7 @@
 
 use crate::units::{self, Sightings};
 use fuse::Server;
-use node::report::losses::{Bars, BlockReason, BlockedProgram};
+use node::report::losses::{BlockReason, BlockedProgram, Blocklist};
 use node::report::names::show_name;
 use node::report::tenancies::{BrokenProgram, RefusedGroup};
 use parking_lot::Mutex;
@@ -150,7 +150,7 @@ fn old_group(pid: u32) -> Option<String> {
     all.lines().find_map(|line| line.split_once(':')?.1.strip_prefix("pids:")).filter(|path| *path != "/").map(str::to_owned)
 }
 
-impl Bars for MountBars {
+impl Blocklist for MountBars {
     fn blocked(&self, fs: &str) -> Vec<BlockedProgram> {
         self.found.lock().programs.get(fs).into_iter().flatten().map(|(program, _)| program.clone()).collect()
     }
