@@ -11,14 +11,14 @@ use node::Node;
 use node::failure::{Failure, Outcome};
 use node::report::answer::FsSetting;
 use services::is_reserved;
-use services::shell::{Keepers, Linux, Site};
+use services::shell::{Linux, Site, Supervisors};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 /// This machine, as the services see it.
 pub(crate) fn machine(node: &Node, mounts: &Arc<Mounts>, settings: &Settings, address: IpAddr, is_unit: bool) -> Arc<Linux> {
     let logs = std::path::absolute(&settings.state_dir).unwrap_or_else(|_| settings.state_dir.clone());
-    let site = Site { node: settings.name.clone(), address, keepers: Keepers::beside(&settings.control), logs, is_unit };
+    let site = Site { node: settings.name.clone(), address, supervisors: Supervisors::beside(&settings.control), logs, is_unit };
     let mounts = Arc::downgrade(mounts);
     let list = Box::new(move || mounts.upgrade().map(|mounts| mounts.writable()).unwrap_or_default());
     let machine = Linux::new(site, node.cluster().clone(), list);

@@ -1,11 +1,11 @@
-//! A node's part in the services: it offers its means, follows the state, and takes the seats that fall to it.
+//! A node's part in the services: it offers its means, follows the state, and takes the resource groups that fall to it.
 //!
 //! Invariants:
-//! - A node that allows no user, and has inherited neither a seat nor a guard, runs no task here.
-//! - When the node loses its locks, its keepers and their programs are killed before any call of theirs can continue.
+//! - A node that allows no user, and has inherited neither a resource group nor a guard, runs no task here.
+//! - When the node loses its locks, its supervisors and their programs are killed before any call of theirs can continue.
 //! - No lock is taken or released while the daemon hands its locks to the next one.
 //!
-//! Excludes: one seat's term (`group`), and the commands (`admin`).
+//! Excludes: one resource group's term (`group`), and the commands (`admin`).
 
 use crate::calls::Calls;
 use crate::groups::catalog::{Service, Term};
@@ -17,7 +17,7 @@ use crate::report::Overview;
 use crate::safety::Safety;
 use crate::spec::{Address, ROOT, Spec};
 use crate::store::Store;
-use crate::{Door, Machine, Means, Name, Part, Survey, Trial, store};
+use crate::{ListenAddress, Machine, Means, Name, Part, Survey, Trial, store};
 use cluster::node::Role;
 use cluster::{Instant, Layer, Timing, View, watch};
 use node::Node;
@@ -57,13 +57,13 @@ const CLOSE_NEWS: Duration = Duration::from_millis(1500);
 /// How long a daemon that stops waits for its services.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(120);
 
-/// How far this node has got with a seat.
+/// How far this node has got with a resource group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// The node takes the seat or leaves it, and gives no permits.
+    /// The node takes the resource group or leaves it, and gives no service leases.
     Passing,
     Held,
-    /// The keeper expects a restart of the daemon.
+    /// The supervisor expects a restart of the daemon.
     Warned,
     /// Nothing runs any more. The node still has to say so, and to release the lock.
     Cleared,
@@ -105,14 +105,14 @@ pub struct Services {
     pub(crate) calls: Arc<Calls>,
     /// The memory that the sessions of all stores share.
     pub(crate) session_bytes: AtomicUsize,
-    /// See [`Means::doors`].
-    doors: Mutex<Vec<(Door, Option<String>)>>,
+    /// See [`Means::listen_addresses`].
+    listen_addresses: Mutex<Vec<(ListenAddress, Option<String>)>>,
     /// The newest state that this node has read.
     pub(crate) world: watch::Sender<Option<Arc<World>>>,
-    pub(crate) seats: watch::Sender<BTreeMap<Name, Stage>>,
+    pub(crate) groups: watch::Sender<BTreeMap<Name, Stage>>,
     pub(crate) plans: watch::Sender<Plans>,
     /// Shared while a lock is taken or released.
-    pub(crate) gate: Arc<RwLock<()>>,
+    pub(crate) restart_lock: Arc<RwLock<()>>,
     /// Held by the command that changes the catalog.
     pub(crate) editing: Arc<tokio::sync::Mutex<()>>,
     /// Orders the reads, so that `world` never goes back.
@@ -130,11 +130,11 @@ pub struct Services {
     pub(crate) wake: Notify,
 }
 
-/// The keepers expect a restart of the daemon until this is dropped.
+/// The supervisors expect a restart of the daemon until this is dropped.
 pub struct Restarting {
     services: Arc<Services>,
     _editing: Option<OwnedMutexGuard<()>>,
-    _gate: OwnedRwLockWriteGuard<()>,
+    _restart_lock: OwnedRwLockWriteGuard<()>,
 }
 
 impl Drop for Restarting {
@@ -153,14 +153,14 @@ impl Services {
         let services = Arc::new(Services {
             calls: Calls::new(node.clone()),
             session_bytes: AtomicUsize::new(0),
-            doors: Mutex::default(),
+            listen_addresses: Mutex::default(),
             node,
             machine,
             timing,
             world: watch::Sender::new(None),
-            seats: watch::Sender::new(BTreeMap::new()),
+            groups: watch::Sender::new(BTreeMap::new()),
             plans: watch::Sender::new(Plans::default()),
-            gate: Arc::default(),
+            restart_lock: Arc::default(),
             editing: Arc::default(),
             reading: Arc::default(),
             unread: Mutex::default(),
@@ -180,7 +180,7 @@ impl Services {
         let weak = Arc::downgrade(self);
         self.node.locks().0.on_lost(Box::new(move |objects| {
             let Some(this) = weak.upgrade() else { return false };
-            if objects.contains(&lock::SEATS) {
+            if objects.contains(&lock::GROUPS) {
                 this.strike_all();
             }
             true
@@ -215,7 +215,7 @@ impl Services {
                     }
                     Question::Outsider(name) => {
                         let world = this.world.borrow().clone()?;
-                        let service = world.catalog.get(&name).filter(|own| this.seats.borrow().contains_key(&own.group))?;
+                        let service = world.catalog.get(&name).filter(|own| this.groups.borrow().contains_key(&own.group))?;
                         let dirs = world.dirs_on(&this.machine.means(), service);
                         this.machine.outsider(service.spec.unit.clone(), dirs).await.map(Into::into)
                     }
@@ -231,15 +231,15 @@ impl Services {
     }
 
     fn strike_all(&self) {
-        let seats: Vec<Name> = self.seats.borrow().keys().cloned().collect();
-        seats.iter().for_each(|group| self.machine.strike(group));
+        let groups: Vec<Name> = self.groups.borrow().keys().cloned().collect();
+        groups.iter().for_each(|group| self.machine.strike(group));
     }
 
-    /// Continues the seats whose locks this daemon has inherited, and kills the programs of all others. Serve no mount before this
-    /// has returned. `has_locks`: see [`crate::has_seats`].
+    /// Continues the resource groups whose locks this daemon has inherited, and kills the programs of all others. Serve no mount
+    /// before this has returned. `has_locks`: see [`crate::has_resource_groups`].
     pub async fn resume(self: &Arc<Self>, has_locks: bool) {
         let left = self.machine.leftovers();
-        self.seats.send_modify(|seats| seats.extend(left.iter().map(|group| (group.clone(), Stage::Passing))));
+        self.groups.send_modify(|groups| groups.extend(left.iter().map(|group| (group.clone(), Stage::Passing))));
         if has_locks {
             let _ = self.node.cluster().view().wait_for(|view| is_recovered(view)).await;
         }
@@ -250,7 +250,7 @@ impl Services {
                 Some(_) => self.set_stage(group, Stage::Held),
                 None => self.machine.strike(group),
             }
-            self.node.spawn(self.clone().continue_seat(group.clone(), life));
+            self.node.spawn(self.clone().continue_group(group.clone(), life));
         }
         for lock in Lock::all(&self.node).into_iter().filter(|lock| left.iter().all(|group| Lock::of(group) != *lock)) {
             lock.release(&self.node).await;
@@ -261,7 +261,7 @@ impl Services {
 
     /// Acts on a change of [`crate::Means::allowed`].
     pub fn follow_consent(self: &Arc<Self>) {
-        let is_needed = !self.machine.means().allowed.is_empty() || !self.seats.borrow().is_empty() || self.machine.has_guards();
+        let is_needed = !self.machine.means().allowed.is_empty() || !self.groups.borrow().is_empty() || self.machine.has_guards();
         if is_needed && self.plans.borrow().has_resumed && !self.has_agent.swap(true, Ordering::Relaxed) {
             self.node.spawn(self.clone().act());
         }
@@ -278,7 +278,7 @@ impl Services {
         let (findings, late_hooks) = (self.findings(), self.late_hooks());
         Means {
             survey: self.survey.lock().0.clone(),
-            doors: self.doors.lock().clone(),
+            listen_addresses: self.listen_addresses.lock().clone(),
             findings,
             late_hooks,
             ..self.machine.means()
@@ -290,16 +290,16 @@ impl Services {
         self.survey.lock().0.criu.clone()
     }
 
-    /// The doors at which this node should listen.
-    pub fn doors(&self) -> Vec<Door> {
-        self.doors.lock().iter().map(|(door, _)| door.clone()).collect()
+    /// The listen addresses at which this node should listen.
+    pub fn listen_addresses(&self) -> Vec<ListenAddress> {
+        self.listen_addresses.lock().iter().map(|(listen_address, _)| listen_address.clone()).collect()
     }
 
-    fn open_doors(self: &Arc<Self>) {
+    fn open_listeners(self: &Arc<Self>) {
         let Some(world) = self.world.borrow().clone() else { return };
-        let doors = world.catalog.doors(&self.machine.means());
-        let errors = self.machine.listen(&doors, self);
-        *self.doors.lock() = doors.into_iter().zip(errors).collect();
+        let listen_addresses = world.catalog.listen_addresses(&self.machine.means());
+        let errors = self.machine.listen(&listen_addresses, self);
+        *self.listen_addresses.lock() = listen_addresses.into_iter().zip(errors).collect();
     }
 
     /// Lets this node look at its machine again now.
@@ -329,7 +329,7 @@ impl Services {
     }
 
     pub(crate) fn set_stage(&self, group: &Name, stage: Stage) {
-        self.seats.send_if_modified(|seats| seats.insert(group.clone(), stage) != Some(stage));
+        self.groups.send_if_modified(|groups| groups.insert(group.clone(), stage) != Some(stage));
     }
 
     /// Reads the state.
@@ -408,22 +408,22 @@ impl Services {
         Ok(true)
     }
 
-    /// Follows the state, and takes seats. Never returns.
+    /// Follows the state, and takes resource groups. Never returns.
     async fn act(self: Arc<Self>) {
         let mut views = self.node.cluster().view();
         let (mut free, mut idle, mut said) = (BTreeMap::new(), TICKS_MAX, None);
         loop {
             let view = views.borrow_and_update().clone();
             let has_state = store::exists(&view.config);
-            let has_seats = !self.seats.borrow().is_empty();
-            self.node.cluster().set_role(Role::Services, has_seats);
+            let has_resource_groups = !self.groups.borrow().is_empty();
+            self.node.cluster().set_role(Role::Services, has_resource_groups);
             if !has_state {
                 self.world.send_replace(Some(Arc::new(World { config: view.config.clone(), ..World::default() })));
                 drop(is_recovered(&view).then(|| self.guard()));
             } else if is_recovered(&view) {
                 let must_read = idle >= TICKS_MAX || !free.is_empty();
                 idle = if must_read { 0 } else { idle };
-                let failure = self.take_turn(must_read, &mut free).await.err();
+                let failure = self.run_round(must_read, &mut free).await.err();
                 if std::mem::replace(&mut said, failure.clone()) != failure {
                     failure.iter().for_each(|failure| tracing::warn!("this node cannot take services now: {failure}"));
                 }
@@ -437,10 +437,10 @@ impl Services {
         }
     }
 
-    async fn take_turn(self: &Arc<Self>, must_read: bool, free: &mut BTreeMap<(Name, Term), Instant>) -> Outcome<()> {
+    async fn run_round(self: &Arc<Self>, must_read: bool, free: &mut BTreeMap<(Name, Term), Instant>) -> Outcome<()> {
         let world = if must_read { Some(self.refresh().await) } else { None };
         drop(self.guard());
-        self.open_doors();
+        self.open_listeners();
         self.renew_survey(SURVEY_AGE_MAX).await;
         world.iter().flatten().for_each(|world| self.judge_hooks(world));
         let unrehearsed = self.rehearse();
@@ -448,24 +448,24 @@ impl Services {
         if !self.offer().await?
             && let Some(world) = world.transpose()?
         {
-            self.take_seats(&world, &unrehearsed, free);
+            self.take_groups(&world, &unrehearsed, free);
             self.follow_copies(&world);
         }
         Ok(())
     }
 
-    /// `free` remembers since when this node has been a candidate for a seat, and after which term.
-    fn take_seats(self: &Arc<Self>, world: &World, unrehearsed: &BTreeSet<Name>, free: &mut BTreeMap<(Name, Term), Instant>) {
+    /// `free` remembers since when this node has been a candidate for a resource group, and after which term.
+    fn take_groups(self: &Arc<Self>, world: &World, unrehearsed: &BTreeSet<Name>, free: &mut BTreeMap<(Name, Term), Instant>) {
         let (now, before) = (self.node.cluster().now(), std::mem::take(free));
         for (group, wait) in world.place(self.node.cluster().local()) {
             let key = (group.clone(), world.records.get(&group).map(|record| record.term).unwrap_or_default());
             let since = before.get(&key).copied().unwrap_or(now);
-            let is_busy = self.seats.borrow().contains_key(&group) || self.plans.borrow().closes;
+            let is_busy = self.groups.borrow().contains_key(&group) || self.plans.borrow().closes;
             let wait = if unrehearsed.contains(&group) { wait.max(rehearsal::TIME_MAX) } else { wait };
             if now.since(since) >= wait && !is_busy {
                 self.set_stage(&group, Stage::Passing);
-                let resident = world.catalog.get(&group).filter(|service| service.is_resident()).cloned();
-                self.node.spawn(self.clone().take_seat(group, key.1, resident));
+                let builtin = world.catalog.get(&group).filter(|service| service.is_builtin()).cloned();
+                self.node.spawn(self.clone().take_group(group, key.1, builtin));
             }
             free.insert(key, since);
         }
@@ -492,12 +492,12 @@ impl Services {
         world.map(|world| world.overview()).or_else(unread).unwrap_or_default()
     }
 
-    /// Prepares the keepers for a restart of the daemon. Pass the locks on while the result exists.
+    /// Prepares the supervisors for a restart of the daemon. Pass the locks on while the result exists.
     ///
     /// # Errors
     /// If the restart would harm a service, unless it `must` happen.
     pub async fn expect_restart(self: &Arc<Self>, must: bool) -> Outcome<Restarting> {
-        let can_mark = if self.seats.borrow().is_empty() { Ok(()) } else { store::require_within_reach(&self.node.config()) };
+        let can_mark = if self.groups.borrow().is_empty() { Ok(()) } else { store::require_within_reach(&self.node.config()) };
         // A change that has stopped services must also start them again.
         let _editing = timeout(OFFER_TIME_MAX, self.editing.clone().lock_owned()).await.ok();
         if !must {
@@ -506,10 +506,11 @@ impl Services {
                 .as_ref()
                 .ok_or_else(|| Failure::new("a command on this node is changing the services; try again after it"))?;
         }
-        let restarting = Restarting { services: self.clone(), _editing, _gate: self.gate.clone().write_owned().await };
+        let restarting =
+            Restarting { services: self.clone(), _editing, _restart_lock: self.restart_lock.clone().write_owned().await };
         self.plans.send_modify(|plans| plans.restarts = true);
         if can_mark.is_ok() {
-            let _ = self.seats.subscribe().wait_for(|seats| seats.values().all(|stage| *stage != Stage::Held)).await;
+            let _ = self.groups.subscribe().wait_for(|groups| groups.values().all(|stage| *stage != Stage::Held)).await;
         }
         Ok(restarting)
     }
@@ -520,17 +521,17 @@ impl Services {
         if !self.plans.borrow().has_resumed || !store::exists(&self.node.config()) {
             return self.strike_all();
         }
-        // Without a permit the programs are frozen, and cannot end.
+        // Without a service lease the programs are frozen, and cannot end.
         let is_alone = async {
             let cluster = self.node.cluster();
             while cluster.now() < cluster.lease_until() + self.timing.lease {
                 sleep(TICK).await;
             }
         };
-        let mut seats = self.seats.subscribe();
+        let mut groups = self.groups.subscribe();
         let own = async {
-            let _ = seats.wait_for(|seats| seats.values().all(|stage| *stage == Stage::Cleared)).await;
-            let _ = timeout(OFFER_TIME_MAX, seats.wait_for(BTreeMap::is_empty)).await;
+            let _ = groups.wait_for(|groups| groups.values().all(|stage| *stage == Stage::Cleared)).await;
+            let _ = timeout(OFFER_TIME_MAX, groups.wait_for(BTreeMap::is_empty)).await;
         };
         let ended = async { tokio::join!(self.renew_offer(), own, self.outlast_others()) };
         tokio::select! {
@@ -538,7 +539,7 @@ impl Services {
             _ = timeout(CLOSE_TIME_MAX, ended) => {}
             () = is_alone => {}
         }
-        let left: Vec<Name> = self.seats.borrow().keys().cloned().collect();
+        let left: Vec<Name> = self.groups.borrow().keys().cloned().collect();
         for group in &left {
             self.machine.clear(group).await;
         }

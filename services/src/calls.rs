@@ -1,4 +1,4 @@
-//! Carries calls from any node to the owner of a seat, and repeats them until an owner answers.
+//! Carries calls from any node to the owner of a resource group, and repeats them until an owner answers.
 //!
 //! Each call has a [`Ticket`]. The owner logs the ticket and the answer with the call's effect ([`Memory`]), so a repeated call gets
 //! its old answer.
@@ -6,7 +6,7 @@
 //! Invariants:
 //! - Each attempt names a term, and only that term's owner acts on it. Only the answer to the newest attempt's term counts. So an
 //!   answer that has needed no log cannot be contradicted by another attempt.
-//! - All queues are bounded. Callers and stores wait for room in an outbox. Any other full queue drops what arrives, and the
+//! - All queues are bounded. Callers and stores wait for space in an outbox. Any other full queue drops what arrives, and the
 //!   caller repeats it.
 //!
 //! Excludes: the meaning of calls.
@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep};
 /// The pause before a call is repeated after a refusal, or after the end of a session.
 const SOON: Duration = Duration::from_millis(50);
 /// The pause between two looks at a full outbox.
-pub(crate) const ROOM_AGAIN: Duration = Duration::from_millis(5);
+pub(crate) const SPACE_AGAIN: Duration = Duration::from_millis(5);
 /// The first pause before a call is repeated after silence. It doubles.
 const LATER: Duration = Duration::from_secs(3);
 /// The size of the calls that may wait for the owners on one node, and the least size that a call counts for.
@@ -54,10 +54,10 @@ enum Note {
     Answer { term: Term, ticket: Ticket, body: Option<Bytes> },
 }
 
-/// The place of a seat, as far as this node knows.
+/// The place of a resource group, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
-    /// Tells the seat from earlier ones of its name.
+    /// Tells the resource group from earlier ones of its name.
     pub born: Edition,
     pub owner: Option<(NodeId, Term)>,
 }
@@ -90,7 +90,7 @@ pub(crate) struct Incoming {
     pub ticket: Ticket,
     pub body: Bytes,
     term: Term,
-    _room: OwnedSemaphorePermit,
+    _space: OwnedSemaphorePermit,
 }
 
 /// The calls of one node, in both directions.
@@ -141,7 +141,7 @@ impl Calls {
         })
     }
 
-    /// Sets the seats that this node may call. The calls to all others fail.
+    /// Sets the resource groups that this node may call. The calls to all others fail.
     pub(crate) fn route(self: &Arc<Self>, routes: BTreeMap<Name, Route>) {
         let (mut state, mut notes) = (self.state.lock(), Vec::new());
         state.lines.retain(|group, line| routes.get(group).is_some_and(|route| route.born == line.route.born));
@@ -155,12 +155,13 @@ impl Calls {
         notes.into_iter().for_each(|(node, note)| self.send(node, note));
     }
 
-    /// Returns the owner's answer. `None` if the seat is gone, or no answer comes in time. The call may have had its effect then.
+    /// Returns the owner's answer. `None` if the resource group is gone, or no answer comes in time. The call may have had its
+    /// effect then.
     pub(crate) async fn call(self: &Arc<Self>, group: &Name, born: Edition, body: Bytes, patience: Duration) -> Option<Bytes> {
         let ((done, answer), now) = (oneshot::channel(), Instant::now());
         let owner = || Some(self.state.lock().lines.get(group)?.route.owner?.0);
         while owner().is_some_and(|node| !self.has_space(node)) && now.elapsed() < patience {
-            sleep(ROOM_AGAIN).await;
+            sleep(SPACE_AGAIN).await;
         }
         let notes = {
             let State { lines, last_number, is_ticking } = &mut *self.state.lock();
@@ -195,7 +196,7 @@ impl Calls {
         }
     }
 
-    /// Receives the calls for a term of a seat, until the result is dropped.
+    /// Receives the calls for a term of a resource group, until the result is dropped.
     pub(crate) fn open(&self, group: &Name, term: Term) -> mpsc::UnboundedReceiver<Incoming> {
         let ((sender, inbox), mut inboxes) = (mpsc::unbounded_channel(), self.inboxes.lock());
         inboxes.retain(|_, (_, sender)| !sender.is_closed());
@@ -220,8 +221,8 @@ impl Calls {
         match note {
             Note::Call { group, term, ticket, body } => {
                 let bytes = u32::try_from(body.len() + WAITING_BYTES.1).unwrap_or(u32::MAX);
-                let Ok(_room) = self.free_space.clone().try_acquire_many_owned(bytes) else { return };
-                let call = Incoming { ticket, body, term, _room };
+                let Ok(_space) = self.free_space.clone().try_acquire_many_owned(bytes) else { return };
+                let call = Incoming { ticket, body, term, _space };
                 let is_taken =
                     self.inboxes.lock().get(&group).is_some_and(|(own, inbox)| *own == term && inbox.send(call).is_ok());
                 if !is_taken {

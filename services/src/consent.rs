@@ -5,23 +5,26 @@ use crate::groups::world::World;
 use crate::{Means, Name, Services};
 
 impl World {
-    /// `held` are the node's seats.
+    /// `held` are the node's resource groups.
     fn ends_without(&self, held: &[Name], (before, after): (&Means, &Means)) -> Vec<String> {
         let is_allowed = |means: &Means, service: &Service| means.allows(service.spec.needs_consent_for());
         let ending = held.iter().flat_map(|group| {
             let running = self.catalog.active(group).take_while(|service| is_allowed(before, service));
             running.skip_while(|service| is_allowed(after, service)).map(Service::title)
         });
-        let staying = self.catalog.doors(after);
-        let closing = self.catalog.doors(before).into_iter().filter(|door| !staying.contains(door));
-        ending.chain(closing.map(|door| format!("the listener of {} {}", door.kind, door.name))).collect()
+        let staying = self.catalog.listen_addresses(after);
+        let closing =
+            self.catalog.listen_addresses(before).into_iter().filter(|listen_address| !staying.contains(listen_address));
+        ending
+            .chain(closing.map(|listen_address| format!("the listener of {} {}", listen_address.kind, listen_address.name)))
+            .collect()
     }
 }
 
 impl Services {
     /// Names all that would end on this node if it allowed only these users. A node without a majority must answer too.
     pub(crate) fn ends_with_consent(&self, allowed: Vec<String>) -> Vec<String> {
-        let held = Vec::from_iter(self.seats.borrow().keys().cloned());
+        let held = Vec::from_iter(self.groups.borrow().keys().cloned());
         let means = (&self.machine.means(), &Means { allowed, ..Means::default() });
         match self.world.borrow().as_ref() {
             Some(world) => world.ends_without(&held, means),

@@ -1,4 +1,4 @@
-//! A seat's log of records, in a file system of this layer. `docs/format.md` has the layout.
+//! A resource group's log of records, in a file system of this layer. `docs/format.md` has the layout.
 //!
 //! The log alternates between two files, its *volumes*. A new volume begins with records that replace the old one, and its header
 //! is written last. The records go into space that is reserved ahead. So an append changes no inode, and a full pool shows before
@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - At most one record is not durable. So a bad record with a later one behind it is damage, and never a torn end.
-//! - Each change asks whether the owner still has its seat.
+//! - Each change asks whether the owner still has its resource group.
 //! - After an error of a change, the journal must be opened anew.
 
 use crate::store::Store;
@@ -236,7 +236,7 @@ impl Writer<'_> {
 
     pub(crate) async fn flush(&self, volume: &Volume) -> Outcome<()> {
         let flushed = self.files.fs.fsync(volume.file, true).await;
-        // Another call may have taken the report of a loss. No write is lost while the seat stays.
+        // Another call may have taken the report of a loss. No write is lost while the resource group stays.
         let stays = flushed.and_then(|()| if (self.allowed)() { Ok(()) } else { Err(FsError::Disk(sld::DiskError::Lost)) });
         stays.context(|| self.files.cannot("flush"))
     }
@@ -294,7 +294,7 @@ impl Journal<'_> {
         self.volume.reserved.saturating_sub(self.volume.end)
     }
 
-    /// Makes the room larger than this.
+    /// Makes the space larger than this.
     pub(crate) async fn reserve(&mut self, bytes: u64) -> Outcome<()> {
         self.writer.reserve(&mut self.volume, bytes + STEP_BYTES).await
     }

@@ -1,13 +1,13 @@
 //! `services`: programs that outlive their machine.
 //!
-//! A *service* is a program or a systemd unit, with addresses. A *seat* is a group of services that one node runs at a time. That
-//! node is the seat's *owner*, and holds a cluster lock for it. A *keeper* is the owner's process that runs the seat's programs.
-//! It runs them only while it has a *permit*, which the owner's daemon renews.
+//! A *service* is a program or a systemd unit, with addresses. A *resource group* is a group of services that one node runs at a
+//! time. That node is the resource group's *owner*, and holds a cluster lock for it. A *supervisor* is the owner's process that
+//! runs the resource group's programs. It runs them only while it has a *service lease*, which the owner's daemon renews.
 //!
 //! Each product has a folder with its command, its report and its shell:
 //!
-//! - [`groups`] gives each seat one owner. All other products stand on it.
-//! - [`programs`] runs commands, units and addresses under a keeper.
+//! - [`groups`] gives each resource group one owner. All other products stand on it.
+//! - [`programs`] runs commands, units and addresses under a supervisor.
 //! - [`checkpoints`] lets a program continue on another node.
 //! - `kv` runs the stores of `pulsar kv`. The crate `kv` has their hash table.
 //! - [`troupes`] runs replicas of a program, and lets them vote.
@@ -16,23 +16,24 @@
 //!
 //! - [`spec`] describes a service, and [`language`] reads the file of `pulsar apply`. [`admin`] and `report` pass each command and
 //!   each report on to its product.
-//! - `kind` tells the seats of the products apart, and a [`Reason`] explains the state of each. `unknown` keeps the keys of later versions.
+//! - `kind` tells the resource groups of the products apart, and a [`Reason`] explains the state of each. `unknown` keeps the
+//!   keys of later versions.
 //! - [`Services`] runs all products on a node, and keeps their state in two file systems (`store`, `journal`, `safety`). It reaches
-//!   the keepers through a [`Machine`]. The daemon has the real one ([`shell`]), and the simulator its own.
-//! - Clients connect to the `doors` of any node, and `calls` carries their requests to the owner.
+//!   the supervisors through a [`Machine`]. The daemon has the real one ([`shell`]), and the simulator its own.
+//! - Clients connect to the `listen_addresses` of any node, and `calls` carries their requests to the owner.
 
 pub mod admin;
 mod agent;
 mod calls;
 pub mod checkpoints;
 mod consent;
-mod doors;
 pub mod groups;
 pub mod http;
 mod journal;
 mod kind;
 mod kv;
 pub mod language;
+mod listen_addresses;
 mod machine;
 pub mod messages;
 mod name;
@@ -48,8 +49,8 @@ pub mod troupes;
 mod unknown;
 
 pub use agent::{Restarting, Services};
-pub use doors::Door;
-pub use groups::lock::has_seats;
+pub use groups::lock::has_resource_groups;
+pub use listen_addresses::ListenAddress;
 pub use machine::{Excerpt, Findings, Guarded, Holes, Link, Machine, Means, Part, Rehearsal, Survey, Trial, UnitFault};
 pub use name::Name;
 pub use reason::Reason;

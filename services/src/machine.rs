@@ -1,10 +1,10 @@
 //! The machine below the services. The daemon has the real one, and the simulator its own.
 
-use crate::checkpoints::cell::Pipe;
+use crate::checkpoints::shim::Pipe;
 use crate::groups::catalog::Service;
 use crate::messages::{Directive, Edition, Mount, Report};
 use crate::spec::{Address, Fence, ROOT, Spec};
-use crate::{Door, Name, Services};
+use crate::{ListenAddress, Name, Services};
 use cluster::BoxFuture;
 use core::net::IpAddr;
 use kv::script::{Input, Interpreter, Output};
@@ -22,7 +22,7 @@ pub struct Means {
     pub allowed: Vec<String>,
     /// The mounts that programs can write to: the name of the file system, and the mount point.
     pub mounts: Vec<(String, String)>,
-    /// Why the machine can run no keeper, as the end of a sentence about its node.
+    /// Why the machine can run no supervisor, as the end of a sentence about its node.
     pub obstacle: Option<String>,
     /// Whether it can run units.
     pub has_systemd: bool,
@@ -30,8 +30,9 @@ pub struct Means {
     pub awaits_mounts: bool,
     /// What it lacks for the services of the catalog.
     pub survey: Survey,
-    /// The doors that it has tried to open, each with its error.
-    pub doors: Vec<(Door, Option<String>)>,
+    /// The listen addresses that it has tried to open, each with its error.
+    #[serde(rename = "doors")]
+    pub listen_addresses: Vec<(ListenAddress, Option<String>)>,
     /// The results of its rehearsals, as far as they have found anything.
     pub findings: BTreeMap<Name, Findings>,
     /// The services whose hook has ended here after another node had started them, each with its number of starts at that time.
@@ -54,7 +55,7 @@ pub struct Holes {
     pub unguarded: BTreeMap<Name, String>,
 }
 
-/// A unit that only a keeper may start.
+/// A unit that only a supervisor may start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Guarded {
     /// Its service.
@@ -87,7 +88,7 @@ pub enum UnitFault {
     Missing,
     /// It starts at boot.
     Enabled,
-    /// It runs, and no keeper has started it.
+    /// It runs, and no supervisor has started it.
     Active,
 }
 
@@ -122,7 +123,7 @@ pub struct Survey {
     pub missing_users: BTreeSet<String>,
     /// The units that have a fault.
     pub units: BTreeMap<String, UnitFault>,
-    /// Whether the machine shuts down. Its daemon stops only after its keepers.
+    /// Whether the machine shuts down. Its daemon stops only after its supervisors.
     pub is_shutting_down: bool,
     /// The trial of its CRIU, if a service needs that.
     pub criu: Option<Trial>,
@@ -167,7 +168,7 @@ pub struct Findings {
     pub check: Option<Result<(), String>>,
 }
 
-/// A connection to a keeper. The keeper takes its end for the end of the daemon.
+/// A connection to a supervisor. The supervisor takes its end for the end of the daemon.
 pub struct Link {
     /// The times in these directives are on the cluster's clock.
     pub directives: mpsc::Sender<Directive>,
@@ -227,12 +228,12 @@ pub trait Machine: Send + Sync {
         false
     }
 
-    /// Finds the units that no keeper could fence, each with the reason.
+    /// Finds the units that no supervisor could fence, each with the reason.
     fn unfenceable(&self, _units: Vec<String>) -> BoxFuture<'_, BTreeMap<String, String>> {
         Box::pin(std::future::ready(BTreeMap::new()))
     }
 
-    /// Names a process that works in these directories outside all keepers' groups, unless this unit runs.
+    /// Names a process that works in these directories outside all supervisors' groups, unless this unit runs.
     fn outsider(&self, _unit: Option<String>, _dirs: Vec<PathBuf>) -> BoxFuture<'_, Option<String>> {
         Box::pin(std::future::ready(None))
     }
@@ -242,9 +243,9 @@ pub trait Machine: Send + Sync {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    /// Listens at these doors, and at no others. Returns the error of each. A later call tries again.
-    fn listen(&self, doors: &[Door], _services: &Arc<Services>) -> Vec<Option<String>> {
-        vec![None; doors.len()]
+    /// Listens at these listen addresses, and at no others. Returns the error of each. A later call tries again.
+    fn listen(&self, listen_addresses: &[ListenAddress], _services: &Arc<Services>) -> Vec<Option<String>> {
+        vec![None; listen_addresses.len()]
     }
 
     /// An interpreter for the scripts of one partition.
@@ -257,24 +258,25 @@ pub trait Machine: Send + Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// The seats of which an earlier daemon has left anything.
+    /// The resource groups of which an earlier daemon has left anything.
     fn leftovers(&self) -> Vec<Name>;
 
-    /// Starts a keeper.
+    /// Starts a supervisor.
     fn start(&self, group: &Name) -> BoxFuture<'_, Result<Link, String>>;
 
-    /// Connects to the keeper of an earlier daemon.
+    /// Connects to the supervisor of an earlier daemon.
     fn connect(&self, group: &Name) -> BoxFuture<'_, Result<Link, String>>;
 
-    /// Connects to the cell of a service, if it has one now.
+    /// Connects to the shim of a service, if it has one now.
     fn attach(&self, _service: &Name) -> BoxFuture<'_, Option<Pipe>> {
         Box::pin(std::future::ready(None))
     }
 
-    /// Kills a seat's keeper and its programs. When this returns, each of them has the signal. It must not wait for the cluster.
+    /// Kills a resource group's supervisor and its programs. When this returns, each of them has the signal. It must not wait for
+    /// the cluster.
     fn strike(&self, group: &Name);
 
-    /// Strikes, and removes whatever a seat has left. Returns false if a process is still there.
+    /// Strikes, and removes whatever a resource group has left. Returns false if a process is still there.
     fn clear(&self, group: &Name) -> BoxFuture<'_, bool>;
 
     /// Reads a service's output on this machine.

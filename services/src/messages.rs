@@ -1,7 +1,7 @@
-//! The messages between a daemon and a keeper.
+//! The messages between a daemon and a supervisor.
 //!
-//! Invariant: a keeper outlives upgrades, and the records of the seats store its reports. So these types, and the types in their
-//! fields, only gain fields, and each new field has a default.
+//! Invariant: a supervisor outlives upgrades, and the records of the resource groups store its reports. So these types, and the
+//! types in their fields, only gain fields, and each new field has a default.
 
 pub use crate::groups::catalog::{Edition, Term};
 pub use node::report::status::ServiceState;
@@ -16,10 +16,10 @@ use cluster::Instant;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The right to run a seat's programs.
+/// The right to run a resource group's programs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Permit {
-    /// Counts the permits of a term.
+pub struct ServiceLease {
+    /// Counts the service leases of a term.
     pub serial: u64,
     /// The programs must stand still from then on.
     pub until: Instant,
@@ -32,7 +32,7 @@ pub struct Permit {
 /// Whether a service may run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Gate {
+pub enum RunPermission {
     /// It should run.
     Open,
     /// It may continue, but must not start, for this reason.
@@ -56,7 +56,7 @@ pub struct Mount {
     pub is_trusted: bool,
 }
 
-/// A service of the seat.
+/// A service of the resource group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// Its name.
@@ -64,7 +64,8 @@ pub struct Member {
     /// A new edition restarts it.
     pub edition: Edition,
     /// Whether it may run.
-    pub gate: Gate,
+    #[serde(rename = "gate")]
+    pub permission: RunPermission,
     /// Its description.
     pub spec: Spec,
     /// The mount of its directory.
@@ -72,10 +73,10 @@ pub struct Member {
     /// The run that its checkpoints belong to.
     #[serde(default)]
     pub born: Edition,
-    /// What its cell does. The daemon adds it.
+    /// What its shim does. The daemon adds it.
     #[serde(default)]
     pub phase: Phase,
-    /// By how much its own term exceeds that of the seat.
+    /// By how much its own term exceeds that of the resource group.
     #[serde(default)]
     pub term_lead: u32,
     /// The mounts of its further directories.
@@ -89,7 +90,7 @@ pub struct Member {
     pub reload: Edition,
 }
 
-/// Everything that a keeper should run.
+/// Everything that a supervisor should run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Orders {
@@ -114,15 +115,19 @@ pub struct Orders {
 impl Orders {
     /// Whether a service that runs may continue. A change of its edition does not count.
     pub(crate) fn keeps(&self, name: &Name) -> bool {
-        self.members.iter().take_while(|member| !matches!(member.gate, Gate::Shut(_))).any(|member| member.name == *name)
+        self.members
+            .iter()
+            .take_while(|member| !matches!(member.permission, RunPermission::Shut(_)))
+            .any(|member| member.name == *name)
     }
 }
 
-/// From the daemon to the keeper, five times a second.
+/// From the daemon to the supervisor, five times a second.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Directive {
-    /// The newest permit.
-    pub permit: Permit,
+    /// The newest service lease.
+    #[serde(rename = "permit")]
+    pub service_lease: ServiceLease,
     /// The orders, if they have changed.
     pub orders: Option<Orders>,
 }
@@ -139,7 +144,7 @@ pub struct Condition {
     pub runs: Option<Edition>,
     /// The number of its starts in this term.
     pub starts: u64,
-    /// The state of its cell. The daemon adds it.
+    /// The state of its shim. The daemon adds it.
     #[serde(default, deserialize_with = "crate::unknown::skip")]
     pub inside: Option<Inside>,
 }
@@ -149,7 +154,7 @@ fn state<'de, D: serde::Deserializer<'de>>(from: D) -> Result<ServiceState, D::E
     crate::unknown::or(from, ServiceState::Starting)
 }
 
-/// The failures of a seat that still count.
+/// The failures of a resource group that still count.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Failures {
@@ -161,7 +166,7 @@ pub struct Failures {
     pub late: BTreeMap<Name, u32>,
 }
 
-/// The state of a seat's services.
+/// The state of a resource group's services.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Progress {
@@ -177,7 +182,7 @@ pub struct Progress {
     pub failures: Failures,
     /// Whether nothing has failed for so long that the failures of earlier terms have expired too.
     pub is_steady: bool,
-    /// Whether the keeper starts nothing more, so that the seat can move.
+    /// Whether the supervisor starts nothing more, so that the resource group can move.
     pub has_given_up: bool,
     /// Whether a shutdown is the reason for that, and no failure.
     pub is_leaving: bool,
@@ -189,7 +194,8 @@ pub struct Progress {
     pub reloads: BTreeMap<Name, (Edition, Result<(), String>)>,
     /// The addresses of each service that runs.
     pub addresses: BTreeMap<Name, Vec<Address>>,
-    /// Whether the keeper knows [`crate::spec::Care`], maintenance, reloads and new addresses. An older one would ignore them.
+    /// Whether the supervisor knows [`crate::spec::Care`], maintenance, reloads and new addresses. An older one would ignore
+    /// them.
     pub takes_care: bool,
     /// The figures of a partition, once it serves calls.
     pub usage: Option<Usage>,
@@ -204,11 +210,11 @@ impl Progress {
     }
 }
 
-/// From the keeper to the daemon: after each directive, and after each change.
+/// From the supervisor to the daemon: after each directive, and after each change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Report {
-    /// The newest permit that the keeper has.
+    /// The newest service lease that the supervisor has.
     pub serial: u64,
     /// The state of the services.
     pub progress: Progress,

@@ -1,14 +1,14 @@
-//! The name of a service or a seat. It is safe as a part of a path, of a unit's name, and of a line in a log.
+//! The name of a service or a resource group. It is safe as a part of a path, of a unit's name, and of a line in a log.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// The longest name. The path of a keeper's socket must fit into a socket address.
+/// The longest name. The path of a supervisor's socket must fit into a socket address.
 const BYTES_MAX: usize = 48;
 
-/// The name of a service. A seat has the name of its first service. The further parts of a store or a troupe have names like `NAME@1`, which no
-/// user can give.
+/// The name of a service. A resource group has the name of its first service. The further parts of a store or a troupe have names
+/// like `NAME@1`, which no user can give.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Name(String);

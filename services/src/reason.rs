@@ -1,7 +1,7 @@
 //! Why a service is in its state. The code decides by the variant, and only a report or a log shows the sentence.
 //!
-//! The records of the seats and the messages of the keepers carry the sentence, because older versions read and write them too. This
-//! file alone turns a sentence back into its variant.
+//! The records of the resource groups and the messages of the supervisors carry the sentence, because older versions read and
+//! write them too. This file alone turns a sentence back into its variant.
 //!
 //! Invariants:
 //! - The sentence of a variant never changes.
@@ -63,8 +63,8 @@ reasons! {
         Retiring = "waits for the end of a change; repeat the command if it was interrupted",
         NoOwner = "waits for its next owner",
         NodeDead = "was killed, because the cluster has declared its node dead",
-        KeeperSilent = "was killed, because its keeper did not answer",
-        KeeperDead = "was killed, because its keeper has died",
+        SupervisorSilent = "was killed, because its keeper did not answer",
+        SupervisorDead = "was killed, because its keeper has died",
         Unkillable = "has a process that survives SIGKILL",
         Restoring = "returns to its checkpoint",
         ReadingLog = "reads its log",
@@ -75,7 +75,7 @@ reasons! {
         WaitsFor = "waits for ",
         Follows = "follows ",
         NoNode = "has no eligible node: ",
-        NoKeeper = "has no keeper: ",
+        NoSupervisor = "has no keeper: ",
         CannotStart = "cannot start: ",
         CannotRunBeside = "cannot run beside ",
         Escaped = "has left its control group: ",
@@ -99,7 +99,7 @@ impl From<Reason> for String {
 mod tests {
     use super::*;
 
-    /// The sentences are those of version 0.2.0, whose keepers and records a later daemon meets.
+    /// The sentences are those of version 0.2.0, whose supervisors and records a later daemon meets.
     #[test]
     fn old_sentences_pass_in_both_directions() {
         let all = [

@@ -3,7 +3,7 @@
 
 use crate::groups::catalog::Service;
 use crate::groups::world::World;
-use crate::kind::SeatKind;
+use crate::kind::GroupKind;
 use crate::programs::fence::UNFENCED;
 use crate::spec::Fence;
 use crate::store::FS_NAME;
@@ -76,9 +76,9 @@ impl World {
     pub(crate) fn summary(&self, whole: &Service) -> ServiceStatus {
         let mut summary = ServiceStatus { problems: self.problems_of(whole), ..self.status_of(whole) };
         match whole.kind() {
-            SeatKind::Program | SeatKind::Kept | SeatKind::Member => {}
-            SeatKind::Partition => self.add_partitions(whole, &mut summary),
-            SeatKind::Leader => self.add_members(whole, &mut summary),
+            GroupKind::Program | GroupKind::Kept | GroupKind::Member => {}
+            GroupKind::Partition => self.add_partitions(whole, &mut summary),
+            GroupKind::Leader => self.add_members(whole, &mut summary),
         }
         if let Some(faults) = Some(self.listeners(whole).faults).filter(|faults| !faults.is_empty() && summary.reason.is_empty())
         {
@@ -94,12 +94,12 @@ impl World {
         let status = self.status_of(service);
         match service.kind() {
             // A program is stuck too while no node can restore the first service of its group.
-            SeatKind::Program | SeatKind::Kept => {
+            GroupKind::Program | GroupKind::Kept => {
                 self.checkpoint_problem(service, &status).or_else(|| self.service_problem(service, &status))
             }
-            SeatKind::Partition => self.store_problem(service, &status),
-            SeatKind::Leader => self.troupe_problem(service, &status),
-            SeatKind::Member => None,
+            GroupKind::Partition => self.store_problem(service, &status),
+            GroupKind::Leader => self.troupe_problem(service, &status),
+            GroupKind::Member => None,
         }
     }
 }

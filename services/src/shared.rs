@@ -26,7 +26,7 @@ impl Services {
         T: Serialize + DeserializeOwned + Default,
     {
         Box::pin(self.create_store(answers)).await?;
-        let (_one, life) = self.editing_turn().await?;
+        let (_one, life) = self.lock_for_edit().await?;
         let changed = async {
             let mut value = self.shared(key).await?.unwrap_or_default();
             change(&mut value);

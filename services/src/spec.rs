@@ -143,7 +143,7 @@ pub struct Spec {
     pub keep: Option<Duration>,
     /// Whether each packet from its addresses waits for a checkpoint.
     pub hold: bool,
-    /// The options that nodes and keepers of the first version do not know.
+    /// The options that nodes and supervisors of the first version do not know.
     #[serde(flatten)]
     pub care: Care,
     /// Whether its processes must stay in their control group.
@@ -227,7 +227,7 @@ impl Spec {
         self.troupe.as_ref()?.max_log
     }
 
-    /// The number of its seats.
+    /// The number of its resource groups.
     pub(crate) fn parts(&self) -> u16 {
         self.store.as_ref().map_or(1, |store| store.partitions) + self.troupe.as_ref().map_or(0, |troupe| troupe.replicas)
     }
@@ -273,7 +273,7 @@ impl Spec {
             ("env", true, self.env == other.env),
             ("keep", true, self.keep == other.keep),
             ("hold", true, self.hold == other.hold),
-            // A running keeper keeps its fence. One without checks has none to give up.
+            // A running supervisor keeps its fence. One without checks has none to give up.
             ("unfenced", [self.fence, other.fence].contains(&Fence::Checked), self.fence == other.fence || follows_program),
             ("check", false, self.check == other.check),
             ("check_every", false, self.care.check_every == other.care.check_every),

@@ -30,7 +30,7 @@ const BYTES_MAX: u32 = 16 << 20;
 
 /// The contents of one file.
 #[derive(Debug, PartialEq, Eq)]
-enum Sheet {
+enum FileContents {
     Empty,
     /// A write has not finished, or the file is damaged.
     Torn,
@@ -46,19 +46,19 @@ fn heading(sequence: u64, json: &[u8]) -> String {
     )
 }
 
-impl Sheet {
-    fn of(bytes: &[u8]) -> Sheet {
+impl FileContents {
+    fn of(bytes: &[u8]) -> FileContents {
         let whole = || {
             let (first, rest) = bytes.split_at(bytes.iter().position(|byte| *byte == b'\n')? + 1);
             let mut numbers = std::str::from_utf8(first).ok()?.split(' ');
             let (sequence, json) = (numbers.next()?.parse().ok()?, rest.get(..numbers.next()?.parse().ok()?)?);
-            (heading(sequence, json).as_bytes() == first).then(|| Sheet::Whole(sequence, json.to_vec()))
+            (heading(sequence, json).as_bytes() == first).then(|| FileContents::Whole(sequence, json.to_vec()))
         };
-        whole().unwrap_or(if bytes.is_empty() { Sheet::Empty } else { Sheet::Torn })
+        whole().unwrap_or(if bytes.is_empty() { FileContents::Empty } else { FileContents::Torn })
     }
 
     fn sequence(&self) -> u64 {
-        if let Sheet::Whole(sequence, _) = self { *sequence } else { 0 }
+        if let FileContents::Whole(sequence, _) = self { *sequence } else { 0 }
     }
 }
 
@@ -113,7 +113,7 @@ impl Store {
         }
     }
 
-    /// Like `of`, but waits for absent disks. Each failure would make the seat's next owner wait longer.
+    /// Like `of`, but waits for absent disks. Each failure would make the resource group's next owner wait longer.
     pub(crate) async fn wait_for(node: &Node, service: &Service) -> Outcome<Store> {
         while service.journals.is_some_and(|fs| require_copies(&node.config(), fs).is_err()) {
             tokio::time::sleep(LOOK).await;
@@ -137,9 +137,9 @@ impl Store {
     pub(crate) async fn get<T: DeserializeOwned>(&self, key: &str) -> Outcome<Option<T>> {
         let what = || format!("cannot read {key} in file system {FS_NAME}");
         match Box::pin(self.sheets(key)).await.context(what)? {
-            [Sheet::Torn, Sheet::Torn] => Err(Failure::new(format!("{}: it is damaged", what()))),
-            sheets => match sheets.into_iter().max_by_key(Sheet::sequence) {
-                Some(Sheet::Whole(_, json)) => serde_json::from_slice(&json).context(what),
+            [FileContents::Torn, FileContents::Torn] => Err(Failure::new(format!("{}: it is damaged", what()))),
+            sheets => match sheets.into_iter().max_by_key(FileContents::sequence) {
+                Some(FileContents::Whole(_, json)) => serde_json::from_slice(&json).context(what),
                 _ => Ok(None),
             },
         }
@@ -206,12 +206,12 @@ impl Store {
         .map(|file| file.ino)
     }
 
-    async fn sheets(&self, key: &str) -> fs::Result<[Sheet; 2]> {
+    async fn sheets(&self, key: &str) -> fs::Result<[FileContents; 2]> {
         let (first, second) = (format!("{key}.a"), format!("{key}.b"));
         let mut a = self.sheet(&first).await?;
         loop {
             let b = self.sheet(&second).await?;
-            if b != Sheet::Torn {
+            if b != FileContents::Torn {
                 return Ok([a, b]);
             }
             // The writer may have finished the first file meanwhile.
@@ -222,11 +222,11 @@ impl Store {
         }
     }
 
-    async fn sheet(&self, name: &str) -> fs::Result<Sheet> {
+    async fn sheet(&self, name: &str) -> fs::Result<FileContents> {
         let read = async { self.0.read(self.0.lookup(self.0.root(), name.as_bytes()).await?.ino, 0, BYTES_MAX).await };
         match read.await {
-            Ok(data) => Ok(Sheet::of(&data.contiguous())),
-            Err(FsError::NotFound) => Ok(Sheet::Empty),
+            Ok(data) => Ok(FileContents::of(&data.contiguous())),
+            Err(FsError::NotFound) => Ok(FileContents::Empty),
             Err(error) => Err(error),
         }
     }
@@ -241,11 +241,11 @@ mod tests {
         let [old, new] =
             [(1, &b"[1,2,3,4]"[..]), (3, b"[5]")].map(|(number, json)| [heading(number, json).as_bytes(), json].concat());
         for split in 0..=new.len() {
-            let sheet = Sheet::of(&[&new[..split], &old[split..]].concat());
-            let expected = [(0, Sheet::of(&old)), (new.len(), Sheet::Whole(3, b"[5]".into()))];
+            let sheet = FileContents::of(&[&new[..split], &old[split..]].concat());
+            let expected = [(0, FileContents::of(&old)), (new.len(), FileContents::Whole(3, b"[5]".into()))];
             assert_eq!(
                 sheet,
-                expected.into_iter().find(|(at, _)| *at == split).map_or(Sheet::Torn, |(_, sheet)| sheet),
+                expected.into_iter().find(|(at, _)| *at == split).map_or(FileContents::Torn, |(_, sheet)| sheet),
                 "{split}"
             );
         }

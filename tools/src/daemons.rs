@@ -7,7 +7,7 @@ use daemon::process::{daemon_of, log_file};
 use daemon::settings::Settings;
 use nix::sys::signal::Signal;
 use node::failure::{Context, Failure, Outcome, bail};
-use services::shell::Keepers;
+use services::shell::Supervisors;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -119,7 +119,7 @@ pub(crate) fn stop_daemon(settings: &Settings, limit: Duration) -> Outcome<bool>
     let stopped = end_daemon(settings, limit);
     let noted = MountHolders::of(settings).give_up();
     // A killed program can wait for its mount until the holder has ended.
-    if !Keepers::beside(&settings.control).clear_all() {
+    if !Supervisors::beside(&settings.control).clear_all() {
         eprintln!("warning: a process of a service survives SIGKILL; see 'dmesg'");
     }
     let stopped = stopped?;

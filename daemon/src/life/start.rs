@@ -70,7 +70,13 @@ pub(super) async fn start(
         } => opened?,
     };
     let open_files = opens.values().flat_map(Opens::objects).chain(held.iter().flat_map(Held::open_files)).collect();
-    let left = Left { handed, held, opens, had_locks: locks.objects().next().is_some(), had_seats: services::has_seats(&locks) };
+    let left = Left {
+        handed,
+        held,
+        opens,
+        had_locks: locks.objects().next().is_some(),
+        had_seats: services::has_resource_groups(&locks),
+    };
     let running = join_cluster(state, &settings, listen, &opened).await?;
     let node = start_node(config, &settings, commit, &running, opened, (locks, open_files), &left.held).await?;
     keep_up(&node, &settings, &running);

@@ -51,7 +51,7 @@ pub struct Mounts {
     node: Arc<Node>,
     pub(super) holders: MountHolders,
     locks_per_user: usize,
-    keepers: services::shell::Keepers,
+    supervisors: services::shell::Supervisors,
     file: PathBuf,
     /// Held while the daemon writes `file`.
     writing: Mutex<()>,
@@ -87,7 +87,7 @@ impl Mounts {
             node,
             holders,
             locks_per_user: settings.locks_per_user.map_or(LOCKS_PER_USER, u32::from) as usize,
-            keepers: services::shell::Keepers::beside(&settings.control),
+            supervisors: services::shell::Supervisors::beside(&settings.control),
             file: record::file(&settings.state_dir),
             writing: Mutex::new(()),
             state: Mutex::default(),

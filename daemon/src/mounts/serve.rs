@@ -161,7 +161,7 @@ impl Mounts {
         session: &Session,
         pinned: Option<SnapshotPoint>,
     ) -> Outcome<ServeOptions> {
-        let (keepers, options) = (self.keepers.clone(), table::MountOptions::parse(options, true)?.parsed);
+        let (supervisors, options) = (self.supervisors.clone(), table::MountOptions::parse(options, true)?.parsed);
         Ok(ServeOptions {
             directory: Some(dir.to_path_buf()),
             access_times: options.access_times(),
@@ -175,7 +175,7 @@ impl Mounts {
             hidden_root: session.hidden_root.clone(),
             pinned,
             enable_flags: self.enable_flags(),
-            is_service: Arc::new(move |group| keepers.fence(group)),
+            is_service: Arc::new(move |group| supervisors.fence(group)),
             ..ServeOptions::default()
         })
     }

@@ -176,7 +176,7 @@ impl Restarts {
         // systemd stops these when the unit ends, and would not start them again.
         for bound in unit.get("BoundBy").split_whitespace().filter(|bound| bound.ends_with(".service")) {
             if let Some(other) =
-                systemd.show(bound).ok().filter(|other| other.get("ActiveState") == "active" && !other.has_keeper())
+                systemd.show(bound).ok().filter(|other| other.get("ActiveState") == "active" && !other.has_supervisor())
             {
                 self.stages.entry(bound.to_owned()).or_insert(ending(&other, None));
             }

@@ -35,7 +35,7 @@ pub(super) fn objection(unit: &Properties) -> Option<&'static str> {
     let is_job = unit.get("Type") == "oneshot" || unit.get("TriggeredBy").contains(".timer") || unit.get("Transient") == "yes";
     let has_guests = unit.get("Delegate") == "yes" || matches!(unit.get("KillMode"), "process" | "none");
     let objections = [
-        (unit.has_keeper(), "'pulsar ha' manages it"),
+        (unit.has_supervisor(), "'pulsar ha' manages it"),
         (is_vital || has_user, "it serves logins, the jobs of users, or the machine itself"),
         (has_guests, "it may contain other programs than its own (Delegate= or KillMode=)"),
         (is_job, "it is a single job, which may not run twice"),

@@ -23,7 +23,7 @@ mod table;
 mod tests;
 
 pub use parser::{Parser, REQUEST_BYTES_MAX};
-pub use partition::{Command, Partition, Request, Room, Work};
+pub use partition::{Command, LogSpace, Partition, Request, Work};
 pub use password::PasswordHash;
 pub use reply::{Protocol, Reply};
 pub use session::{Ending, Owners, Session, Settings};

@@ -69,7 +69,7 @@ impl Request {
 
 /// The space that the log has on the disks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Room {
+pub enum LogSpace {
     /// Nothing can change, and the clock stands still.
     None,
     /// It suffices for removals.
@@ -89,7 +89,7 @@ pub struct Partition {
     /// The memory at which the partition refuses to grow.
     pub bytes_max: u64,
     /// The space of its log.
-    pub free_space: Room,
+    pub free_space: LogSpace,
 }
 
 impl Partition {
@@ -101,7 +101,7 @@ impl Partition {
             now: Millis(0),
             effects: Vec::new(),
             bytes_max: u64::MAX,
-            free_space: Room::Plenty,
+            free_space: LogSpace::Plenty,
         }
     }
 
@@ -143,7 +143,7 @@ impl Partition {
 
     /// Moves the clock towards `now`. Returns false if many keys have ended, so that it needs another call.
     pub fn advance(&mut self, now: Millis) -> bool {
-        if self.free_space == Room::None {
+        if self.free_space == LogSpace::None {
             return true;
         }
         let last = self.table.deadlines().take_while(|deadline| *deadline < now).nth(EXPIRY_STEP);
@@ -193,15 +193,15 @@ impl Partition {
     /// The most that commands may do now.
     pub(crate) fn allows(&self) -> Access {
         match self.free_space {
-            Room::None => Access::Reads,
-            Room::Plenty if self.bytes() < self.bytes_max => Access::Grows,
+            LogSpace::None => Access::Reads,
+            LogSpace::Plenty if self.bytes() < self.bytes_max => Access::Grows,
             _ => Access::Shrinks,
         }
     }
 
     pub(crate) fn refusal(&self) -> Reply {
         Reply::error(match self.free_space {
-            Room::Plenty => "OOM command not allowed when used memory > 'maxmemory'.",
+            LogSpace::Plenty => "OOM command not allowed when used memory > 'maxmemory'.",
             _ => "OOM command not allowed while the disks of the cluster are full.",
         })
     }

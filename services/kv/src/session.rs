@@ -29,7 +29,7 @@ use transaction::Transaction;
 const STRANGER_BYTES_MAX: usize = 16 << 10;
 /// The session reads ahead until it has this many commands, or this many bytes.
 const AHEAD: (usize, usize) = (512, 1 << 20);
-/// The room for one read.
+/// The space for one read.
 const READ_BYTES: usize = 16 << 10;
 /// The session runs no command while this much waits for its client. Many clients read only after they have sent a whole pipeline.
 const OUTPUT_BYTES_MAX: usize = 64 << 20;
@@ -160,7 +160,7 @@ impl Session {
         }
     }
 
-    /// Makes room for a read, and gives the memory of large commands and replies back.
+    /// Makes space for a read, and gives the memory of large commands and replies back.
     fn fit_buffers(&mut self) {
         for buffer in [&mut self.input, &mut self.output] {
             if buffer.is_empty() && buffer.try_reclaim(8 * READ_BYTES) {

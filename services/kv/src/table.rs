@@ -107,7 +107,7 @@ impl Value {
         }
     }
 
-    /// Gives back the room of former items, because the limit of the memory does not count it.
+    /// Gives back the space of former items, because the limit of the memory does not count it.
     fn shrink(&mut self) {
         match self {
             Value::Hash(fields) if fields.capacity() > 4 * fields.len() => Arc::make_mut(fields).shrink_to_fit(),
@@ -490,7 +490,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn former_items_keep_no_room() {
+    fn former_items_keep_no_space() {
         let (key, words) = (Key { db: 0, name: "a".into() }, Vec::from_iter((0..1000).map(|n| Bytes::from(n.to_string()))));
         let cases = [
             [Effect::Push(key.clone(), End::Left, words.clone()), Effect::Pop(key.clone(), End::Left, 999)],

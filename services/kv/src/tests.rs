@@ -1,7 +1,7 @@
 //! Sessions on partitions in memory. Redis's own suite checks the single commands (`tests/programs/redis.sh`).
 
 use crate::script::{Input, Interpreter, Output};
-use crate::{Effect, Millis, Owners, Partition, PasswordHash, Reply, Request, Room, Session, Settings, Share, Work};
+use crate::{Effect, LogSpace, Millis, Owners, Partition, PasswordHash, Reply, Request, Session, Settings, Share, Work};
 use proptest::prelude::*;
 use std::pin::Pin;
 use std::sync::{Arc, mpsc};
@@ -166,9 +166,9 @@ async fn full_stores_only_shrink() {
     store.first().bytes_max = 1;
     let replies = store.ask("set a 1;set b 1;multi;del a;set b 1;exec;get a").await;
     assert!(replies.matches("-OOM").count() == 2 && replies.ends_with("$1 1"), "{replies}");
-    store.first().free_space = Room::None;
+    store.first().free_space = LogSpace::None;
     assert!(store.ask("del a").await.contains("disks"));
-    store.first().free_space = Room::Little;
+    store.first().free_space = LogSpace::Little;
     assert_eq!(store.ask("del a").await, ":1");
     assert!(store.ask("spop s 9").await.contains("disks"));
 }

@@ -22,7 +22,7 @@ pub(crate) struct Caller {
 pub(crate) struct Ticket {
     pub caller: Caller,
     pub number: u64,
-    /// The caller waits for no answer of this seat with a lower number.
+    /// The caller waits for no answer of this resource group with a lower number.
     pub floor: u64,
 }
 

@@ -1,6 +1,7 @@
 //! Takes a checkpoint before a change interrupts a kept service.
 //!
-//! The cell takes another one at its end. But that one comes after the change, so its failure could refuse nothing, and warn nobody.
+//! The shim takes another one at its end. But that one comes after the change, so its failure could refuse nothing, and warn
+//! nobody.
 
 use super::report::{Inside, Phase};
 use crate::admin::{Answers, find};

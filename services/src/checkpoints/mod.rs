@@ -1,28 +1,29 @@
-//! Stores the checkpoints of a service with `--keep` or `--hold`, and gives the newest one to its next cell.
+//! Stores the checkpoints of a service with `--keep` or `--hold`, and gives the newest one to its next shim.
 //!
 //! The journal has one whole checkpoint, and the changes of each later one. Another whole one replaces it at twice that size.
 //!
-//! A [`cell`] runs the program, and its `companion` in the daemon stores what the cell sends. `shell` is the process of a cell.
+//! A [`shim`] runs the program, and its `checkpointer` in the daemon stores what the shim sends. `shell` is the process of a
+//! shim.
 //!
 //! Invariants:
-//! - The cell hears that a checkpoint is stored only when it is durable. So does a command that has called for one.
-//! - The parts of a checkpoint without a commit never reach a cell.
+//! - The shim hears that a checkpoint is stored only when it is durable. So does a command that has called for one.
+//! - The parts of a checkpoint without a commit never reach a shim.
 
-pub mod cell;
+pub(crate) mod checkpointer;
 pub(crate) mod command;
-pub(crate) mod companion;
 pub(crate) mod report;
 pub(crate) mod shell;
+pub mod shim;
 
 use crate::journal::{Files, Journal, Reader, Volume};
 use crate::reason::Reason;
 use crate::store::Store;
 use bytes::Bytes;
-use cell::{Commit, FromCell, Opening, Part, Pipe, Stage, ToCell};
-use companion::Companion;
+use checkpointer::Checkpointer;
 use node::failure::{Context, Outcome};
 use node::report::events::Kind;
 use report::Phase;
+use shim::{Commit, FromShim, Opening, Part, Pipe, Stage, ToShim};
 use std::convert::Infallible;
 use std::ops::Range;
 use std::time::Duration;
@@ -34,7 +35,7 @@ const CHANGES_BYTES: u64 = 16 << 20;
 const RETRY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
 /// A checkpoint counts as failing when it is this much later than announced.
 const LATE: Duration = Duration::from_secs(60);
-/// The seat's record has the time of the last checkpoint with this precision.
+/// The resource group's record has the time of the last checkpoint with this precision.
 const PRECISION_S: u64 = 3;
 
 impl From<Stage> for Phase {
@@ -48,14 +49,14 @@ impl From<Stage> for Phase {
 }
 
 /// A checkpoint that has failed. Each attempt that does not fit takes the last space from other programs.
-struct Setback {
+struct FailedCheckpoint {
     why: String,
     /// The space that it has taken in vain.
     bytes: u64,
     at: Instant,
 }
 
-impl Setback {
+impl FailedCheckpoint {
     /// Whether the pool still lacks clearly more space than that.
     async fn lasts(&self, store: &Store) -> bool {
         let is_short = |space: fs::StatFs| space.available * u64::from(space.block_size) < self.bytes + self.bytes / 4;
@@ -63,38 +64,40 @@ impl Setback {
     }
 }
 
-/// Serves each cell of a service in turn.
-pub(crate) async fn attend(companion: Companion) -> Infallible {
-    let mut setback = None;
+/// Serves each shim of a service in turn.
+pub(crate) async fn attend(checkpointer: Checkpointer) -> Infallible {
+    let mut failed_checkpoint = None;
     loop {
-        let mut pipe = companion.attach().await;
+        let mut pipe = checkpointer.attach().await;
         let (born, stage) = match pipe.from.recv().await {
-            Some(FromCell::Hello(born, stage)) => (born, stage),
+            Some(FromShim::Hello(born, stage)) => (born, stage),
             _ => {
                 sleep(RETRY.0 / 40).await;
                 continue;
             }
         };
-        if born != companion.service.born {
-            let _ = pipe.to.send(ToCell::Obsolete).await;
+        if born != checkpointer.service.born {
+            let _ = pipe.to.send(ToShim::Obsolete).await;
             while pipe.from.recv().await.is_some() {}
             continue;
         }
-        companion.report(|inside| inside.phase = stage.map_or(Phase::Restoring, Phase::from));
+        checkpointer.report(|inside| inside.phase = stage.map_or(Phase::Restoring, Phase::from));
         let mut unfinished = 0;
-        let Err(error) = Box::pin(serve(&companion, &mut pipe, stage.is_none(), &mut setback, &mut unfinished)).await else {
-            companion.report(|inside| inside.phase = Phase::Unknown);
+        let Err(error) =
+            Box::pin(serve(&checkpointer, &mut pipe, stage.is_none(), &mut failed_checkpoint, &mut unfinished)).await
+        else {
+            checkpointer.report(|inside| inside.phase = Phase::Unknown);
             continue;
         };
         drop(pipe);
-        setback = Some(Setback { why: error.message.clone(), bytes: unfinished, at: Instant::now() });
+        failed_checkpoint = Some(FailedCheckpoint { why: error.message.clone(), bytes: unfinished, at: Instant::now() });
         let mut trouble = None;
-        companion.report(|inside| match &inside.phase {
+        checkpointer.report(|inside| match &inside.phase {
             Phase::Restoring => inside.phase = Phase::Stuck(Reason::CannotRestore(error.message)),
             Phase::Unknown => inside.phase = Phase::Stuck(Reason::NoFirstCheckpoint(error.message)),
             _ => trouble = Some(error.message),
         });
-        trouble.into_iter().for_each(|why| note_trouble(&companion, why));
+        trouble.into_iter().for_each(|why| note_trouble(&checkpointer, why));
         sleep(RETRY.0).await;
     }
 }
@@ -120,70 +123,70 @@ async fn survey(reader: &mut Reader<'_>) -> Outcome<(Option<Commit>, Vec<Range<u
 
 /// Returns when the connection has ended. `unfinished` counts the bytes since the last commit.
 async fn serve(
-    companion: &Companion,
+    checkpointer: &Checkpointer,
     pipe: &mut Pipe,
     must_begin: bool,
-    setback: &mut Option<Setback>,
+    failed_checkpoint: &mut Option<FailedCheckpoint>,
     unfinished: &mut u64,
 ) -> Outcome<()> {
-    let node = &companion.services.node;
+    let node = &checkpointer.services.node;
     let (store, key, is_held) =
-        (Store::wait_for(node, &companion.service).await?, companion.service.data_key(), || companion.is_held());
+        (Store::wait_for(node, &checkpointer.service).await?, checkpointer.service.data_key(), || checkpointer.is_held());
     let files = Files::open(&store, &key).await?;
     let mut reader = files.read().await?;
     let (newest, complete) = survey(&mut reader).await?;
-    let mut journal = reader.into_journal(&is_held, node.wall_clock() ^ u64::from(companion.term.0) << 32).await?;
+    let mut journal = reader.into_journal(&is_held, node.wall_clock() ^ u64::from(checkpointer.term.0) << 32).await?;
     if must_begin {
-        let _ = pipe.to.send(ToCell::Begin(newest.clone())).await;
+        let _ = pipe.to.send(ToShim::Begin(newest.clone())).await;
         match newest {
-            None => companion.report(|inside| inside.phase = Phase::Unknown),
+            None => checkpointer.report(|inside| inside.phase = Phase::Unknown),
             Some(commit) => send_pieces(files.read().await?, &complete, commit, pipe).await?,
         }
     }
-    let (calls, mut draft, mut due, mut committed) = (&companion.services.calls, None, None, journal.bytes());
-    let (mut inbox, mut callers) = (calls.open(&companion.service.name, companion.term), Vec::new());
+    let (calls, mut draft, mut due, mut committed) = (&checkpointer.services.calls, None, None, journal.bytes());
+    let (mut inbox, mut callers) = (calls.open(&checkpointer.service.name, checkpointer.term), Vec::new());
     loop {
         let message = tokio::select! {
             biased;
             message = pipe.from.recv() => message,
             Some(caller) = inbox.recv() => {
                 if callers.is_empty() {
-                    let _ = pipe.to.send(ToCell::Checkpoint).await;
+                    let _ = pipe.to.send(ToShim::Checkpoint).await;
                 }
                 callers.push(caller);
                 continue;
             }
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                note_trouble(companion, "the next one is overdue".into());
+                note_trouble(checkpointer, "the next one is overdue".into());
                 due = None;
                 continue;
             }
         };
         match message {
-            None | Some(FromCell::Hello(..) | FromCell::Member(_)) => return Ok(()),
-            Some(FromCell::Begun) => due = Some(Instant::now() + LATE),
-            Some(FromCell::Restored(stage)) => {
+            None | Some(FromShim::Hello(..) | FromShim::Member(_)) => return Ok(()),
+            Some(FromShim::Begun) => due = Some(Instant::now() + LATE),
+            Some(FromShim::Restored(stage)) => {
                 // The program is again one whose checkpoint has worked.
-                companion.report(|inside| (inside.phase, inside.trouble) = (stage.into(), None));
-                setback.take_if(|_| stage == Stage::Alive);
+                checkpointer.report(|inside| (inside.phase, inside.trouble) = (stage.into(), None));
+                failed_checkpoint.take_if(|_| stage == Stage::Alive);
             }
-            Some(FromCell::Trouble(why)) => {
-                companion.report(|inside| inside.phase = Phase::Running);
-                note_trouble(companion, why);
+            Some(FromShim::Trouble(why)) => {
+                checkpointer.report(|inside| inside.phase = Phase::Running);
+                note_trouble(checkpointer, why);
                 due = None;
                 callers.clear();
             }
-            Some(FromCell::Part(part)) => {
+            Some(FromShim::Part(part)) => {
                 due = due.map(|due: Instant| due.max(Instant::now() + LATE));
                 // One part fits into the space that a failure gives back. It may say that the program is done.
-                if let Some(last) = setback.as_ref().filter(|_| part.opening.is_some())
+                if let Some(last) = failed_checkpoint.as_ref().filter(|_| part.opening.is_some())
                     && (part.commit.is_some() || !Box::pin(last.lasts(&store)).await)
                 {
-                    *setback = None;
+                    *failed_checkpoint = None;
                 }
-                if let Some(Setback { why, .. }) = setback {
+                if let Some(FailedCheckpoint { why, .. }) = failed_checkpoint {
                     if part.commit.is_some() {
-                        let _ = pipe.to.send(ToCell::Refused(why.clone())).await;
+                        let _ = pipe.to.send(ToShim::Refused(why.clone())).await;
                     }
                     continue;
                 }
@@ -191,16 +194,16 @@ async fn serve(
                 if let Err(error) = Box::pin(store_part(&mut journal, &mut draft, &part)).await {
                     // The parts of a checkpoint that does not fit would keep the pool full.
                     if let Err(error) = Box::pin(journal.abandon(committed)).await {
-                        tracing::warn!(service = %companion.service.name, %error, "cannot free a failed checkpoint yet");
+                        tracing::warn!(service = %checkpointer.service.name, %error, "cannot free a failed checkpoint yet");
                     }
                     return Err(error);
                 }
                 let Some(commit) = part.commit else { continue };
                 (committed, *unfinished) = (journal.bytes(), 0);
                 let is_long = journal.bytes() > 2 * journal.base_bytes() + CHANGES_BYTES;
-                let _ = pipe.to.send(ToCell::Stored(if is_long { Opening::Whole } else { Opening::Changes })).await;
+                let _ = pipe.to.send(ToShim::Stored(if is_long { Opening::Whole } else { Opening::Changes })).await;
                 due = commit.next_in.map(|time| Instant::now() + 2 * time + LATE);
-                note_commit(companion, commit);
+                note_commit(checkpointer, commit);
                 callers.drain(..).for_each(|caller| calls.answer(&caller, Bytes::new()));
             }
         }
@@ -214,12 +217,12 @@ async fn send_pieces(mut reader: Reader<'_>, complete: &[Range<usize>], commit: 
             && let Some(part) = next_part(&mut reader).await?
         {
             if records.contains(&number) {
-                let _ = pipe.to.send(ToCell::Part(Part { pieces: part.pieces, ..Part::default() })).await;
+                let _ = pipe.to.send(ToShim::Part(Part { pieces: part.pieces, ..Part::default() })).await;
             }
             number += 1;
         }
     }
-    let _ = pipe.to.send(ToCell::Part(Part { commit: Some(commit), ..Part::default() })).await;
+    let _ = pipe.to.send(ToShim::Part(Part { commit: Some(commit), ..Part::default() })).await;
     Ok(())
 }
 
@@ -241,9 +244,9 @@ async fn store_part(journal: &mut Journal<'_>, draft: &mut Option<Volume>, part:
     Ok(())
 }
 
-fn note_trouble(companion: &Companion, why: String) {
-    let (name, events) = (&companion.service.name, companion.services.node.events());
-    companion.report(|inside| {
+fn note_trouble(checkpointer: &Checkpointer, why: String) {
+    let (name, events) = (&checkpointer.service.name, checkpointer.services.node.events());
+    checkpointer.report(|inside| {
         if inside.trouble.replace(why.clone()).is_none() {
             let text = format!("the checkpoints of service {name} fail: {why}");
             events.add_about(Some(name.to_string()), Kind::CheckpointFailed, true, text);
@@ -251,9 +254,9 @@ fn note_trouble(companion: &Companion, why: String) {
     });
 }
 
-fn note_commit(companion: &Companion, commit: Commit) {
-    let now = companion.services.node.wall_clock() / 1_000_000_000;
-    companion.report(|inside| {
+fn note_commit(checkpointer: &Checkpointer, commit: Commit) {
+    let now = checkpointer.services.node.wall_clock() / 1_000_000_000;
+    checkpointer.report(|inside| {
         (inside.trouble, inside.libraries) = (None, Some(commit.libraries));
         let recent = inside.checkpoint_at.filter(|last| last.abs_diff(now) < PRECISION_S);
         inside.checkpoint_at = (commit.stage != Stage::Unborn).then(|| recent.unwrap_or(now));

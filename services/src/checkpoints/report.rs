@@ -1,4 +1,4 @@
-//! The state of a cell, and the problems of its checkpoints.
+//! The state of a shim, and the problems of its checkpoints.
 
 use crate::groups::catalog::{Edition, Service};
 use crate::groups::world::World;
@@ -8,7 +8,7 @@ use node::report::status::{Level, Problem, ServiceStatus};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A cell is in one of these phases.
+/// A shim is in one of these phases.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
@@ -25,7 +25,7 @@ pub enum Phase {
     Stuck(Reason),
 }
 
-/// The state of a cell.
+/// The state of a shim.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Inside {
@@ -35,7 +35,7 @@ pub struct Inside {
     pub phase: Phase,
     /// Why its last checkpoint has failed.
     pub trouble: Option<String>,
-    /// The time of the last durable checkpoint of this cell, in seconds since 1970.
+    /// The time of the last durable checkpoint of this shim, in seconds since 1970.
     pub checkpoint_at: Option<u64>,
     /// The fingerprints of the libraries that this checkpoint needs.
     pub libraries: Option<BTreeMap<String, String>>,
@@ -52,7 +52,7 @@ impl World {
         self.inside(service)?.trouble.as_ref()
     }
 
-    /// The state of the program in a service's cell.
+    /// The state of the program in a service's shim.
     pub(crate) fn inside(&self, service: &Service) -> Option<&Inside> {
         self.live(&service.group)?.progress.members.get(&service.name)?.inside.as_ref()
     }

@@ -4,7 +4,7 @@ use super::catalog::{Catalog, Service};
 use super::lack::Lack;
 use super::world::World;
 use crate::agent::Question;
-use crate::kind::SeatKind;
+use crate::kind::GroupKind;
 use crate::{Findings, Name, Services};
 use cluster::NodeId;
 use cluster::config::Level;
@@ -40,7 +40,7 @@ impl World {
             Lack::After(other) => next.get(other).is_some_and(|other| after.stopped_before(other).is_none()),
             _ => false,
         };
-        for new in next.services.iter().filter(|new| new.kind() == SeatKind::Program) {
+        for new in next.services.iter().filter(|new| new.kind() == GroupKind::Program) {
             let Some(old) = self.catalog.get(&new.name).filter(|old| self.may_run(old)) else { continue };
             // An address that the owner cannot add ends its term.
             if self.interrupts(old, next) || old.spec.ip != new.spec.ip && self.stopped_before(old).is_none() {
@@ -110,7 +110,7 @@ impl World {
 }
 
 impl Services {
-    /// Refuses an option that a daemon or a keeper of an older version would ignore.
+    /// Refuses an option that a daemon or a supervisor of an older version would ignore.
     pub(super) async fn admit_options(&self, world: &World, next: &Catalog) -> Outcome<()> {
         for new in &next.services {
             let old = world.catalog.get(&new.name);
@@ -130,8 +130,9 @@ impl Services {
             };
             let refuse = |why| Failure::new(format!("service {}: {what} {why}; nothing was changed", new.name));
             self.node.require(Level::HOLDS).await.map_err(|error| refuse(format!("is new: {error}")))?;
-            let keeper = world.live(&new.group).map(|record| &record.progress).filter(|progress| !progress.members.is_empty());
-            if option != Some("apart") && keeper.is_some_and(|progress| !progress.takes_care) {
+            let supervisor =
+                world.live(&new.group).map(|record| &record.progress).filter(|progress| !progress.members.is_empty());
+            if option != Some("apart") && supervisor.is_some_and(|progress| !progress.takes_care) {
                 let group = &new.group;
                 return Err(refuse(format!(
                     "needs a new keeper, because its group has run since before the upgrade; run 'pulsar ha move {group}', or stop and start it"
@@ -143,7 +144,7 @@ impl Services {
 
     /// Lets all nodes rehearse the descriptions that `next` changes, and judges the change by their findings.
     pub(super) async fn admit_change(&self, world: &World, next: &Catalog) -> Outcome<()> {
-        let is_draft = |new: &&Service| !new.is_resident() && world.catalog.get(&new.name).is_none_or(|old| old.spec != new.spec);
+        let is_draft = |new: &&Service| !new.is_builtin() && world.catalog.get(&new.name).is_none_or(|old| old.spec != new.spec);
         let (drafts, mut after) = (Vec::from_iter(next.services.iter().filter(is_draft).cloned()), world.with(next));
         if drafts.is_empty() {
             return Ok(());

@@ -4,7 +4,7 @@
 //! - Each service stands after those that it names in `with` and `after`. So no start waits in a cycle.
 //! - No two services have the same address or unit.
 
-use crate::kind::SeatKind;
+use crate::kind::GroupKind;
 use crate::spec::{Kind, Mistake, Spec};
 use crate::{Name, Unknown};
 use cluster::{FsId, NodeId};
@@ -19,7 +19,7 @@ pub(crate) const SERVICES_MAX: usize = 128;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Edition(pub u64);
 
-/// Counts the owners of a seat.
+/// Counts the owners of a resource group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Term(pub u32);
 
@@ -42,7 +42,7 @@ pub(crate) struct Home {
 pub(crate) struct Move {
     pub term: Term,
     pub to: Option<NodeId>,
-    /// The node to which the seat returns if the next term fails at its start.
+    /// The node to which the resource group returns if the next term fails at its start.
     #[serde(default)]
     pub from: Option<NodeId>,
 }
@@ -87,9 +87,9 @@ pub(crate) struct Catalog {
     pub services: Vec<Service>,
     /// Services that must end before a change can continue.
     pub retiring: BTreeSet<Name>,
-    /// By seat.
+    /// By resource group.
     pub moves: BTreeMap<Name, Move>,
-    /// The seats in maintenance.
+    /// The resource groups in maintenance.
     pub maintained: BTreeSet<Name>,
     pub terms: super::terms::Terms,
     pub standby: Vec<NodeId>,
@@ -115,24 +115,24 @@ impl Catalog {
         (0..).map_while(|index| self.get(&whole.part(index)))
     }
 
-    pub(crate) fn seats(&self) -> impl Iterator<Item = &Name> {
+    pub(crate) fn groups(&self) -> impl Iterator<Item = &Name> {
         self.services.iter().filter(|service| service.group == service.name).map(|service| &service.name)
     }
 
-    /// The services of a seat in their order, without those that retire.
-    pub(crate) fn group<'a>(&'a self, group: &'a Name) -> impl Iterator<Item = &'a Service> {
+    /// The services of a resource group in their order, without those that retire.
+    pub(crate) fn services_in<'a>(&'a self, group: &'a Name) -> impl Iterator<Item = &'a Service> {
         let stays = |name| !self.retiring.contains(name);
         self.services.iter().filter(move |service| service.group == *group && stays(group) && stays(&service.name))
     }
 
-    /// The services of a seat that should run. A stopped one holds back those that follow it.
+    /// The services of a resource group that should run. A stopped one holds back those that follow it.
     pub(crate) fn active<'a>(&'a self, group: &'a Name) -> impl Iterator<Item = &'a Service> {
-        self.group(group).take_while(|service| !service.is_stopped)
+        self.services_in(group).take_while(|service| !service.is_stopped)
     }
 
-    /// The last change that has restarted anything in a seat. Earlier failures do not count.
+    /// The last change that has restarted anything in a resource group. Earlier failures do not count.
     pub(crate) fn basis(&self, group: &Name) -> Edition {
-        self.group(group).map(|service| service.edition).max().unwrap_or_default()
+        self.services_in(group).map(|service| service.edition).max().unwrap_or_default()
     }
 
     /// Sets a service's description. Call [`Catalog::arrange`] after the last one.
@@ -172,7 +172,8 @@ impl Catalog {
                 continue;
             };
             // The leader gives the members a new command one by one.
-            let concerns = |(key, restarts): &(&str, bool)| *restarts && !(*key == "command" && known.kind() == SeatKind::Member);
+            let concerns =
+                |(key, restarts): &(&str, bool)| *restarts && !(*key == "command" && known.kind() == GroupKind::Member);
             if known.spec.differences(&spec).iter().any(concerns) || known.home != home {
                 known.edition = edition;
             }
@@ -184,7 +185,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Establishes the invariants, and gives each service its seat.
+    /// Establishes the invariants, and gives each service its resource group.
     pub(crate) fn arrange(&mut self) -> Result<(), (Name, Mistake)> {
         if let Some(extra) = self.services.get(SERVICES_MAX) {
             return Err((
@@ -198,9 +199,9 @@ impl Catalog {
             self.visit(service, &mut Vec::new(), &mut sorted)?;
         }
         self.services = sorted;
-        let seats: BTreeSet<Name> = self.seats().cloned().collect();
-        self.moves.retain(|group, _| seats.contains(group));
-        self.maintained.retain(|group| seats.contains(group));
+        let groups: BTreeSet<Name> = self.groups().cloned().collect();
+        self.moves.retain(|group, _| groups.contains(group));
+        self.maintained.retain(|group| groups.contains(group));
         self.check_apart()
     }
 
@@ -254,7 +255,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// The services that must end before `next` takes effect. Another seat could otherwise start what they still have.
+    /// The services that must end before `next` takes effect. Another resource group could otherwise start what they still have.
     pub(crate) fn must_retire_for(&self, next: &Catalog) -> BTreeSet<Name> {
         let claims = next.services.iter().flat_map(|service| service.claims().map(|(_, thing)| (thing, &service.name)));
         let owners: BTreeMap<String, &Name> = claims.collect();
@@ -277,7 +278,7 @@ impl Catalog {
             let restarts = (old.edition != new.edition || old.group != new.group) && !new.is_stopped;
             let effect = match restarts {
                 _ if old.born != new.born && old.spec.is_kept() => "and start it from its beginning, without its checkpoint",
-                true if new.kind() == SeatKind::Leader => "and replay its log on the new program",
+                true if new.kind() == GroupKind::Leader => "and replay its log on the new program",
                 true => "and restart it",
                 false => side_effect(old).unwrap_or("without a restart"),
             };
@@ -285,9 +286,9 @@ impl Catalog {
         };
         let gone = self.wholes().filter(|old| next.get(&old.name).is_none());
         let remove = |old: &Service| match old.kind() {
-            SeatKind::Partition | SeatKind::Leader => format!("remove {}, and delete its data", old.name),
-            SeatKind::Kept => format!("remove {}, and delete its checkpoint", old.name),
-            SeatKind::Program | SeatKind::Member => format!("remove {}", old.name),
+            GroupKind::Partition | GroupKind::Leader => format!("remove {}, and delete its data", old.name),
+            GroupKind::Kept => format!("remove {}, and delete its checkpoint", old.name),
+            GroupKind::Program | GroupKind::Member => format!("remove {}", old.name),
         };
         gone.map(remove).chain(next.wholes().filter_map(line)).collect()
     }
@@ -312,7 +313,7 @@ impl Service {
     /// The things that only one service can have, each with its key.
     fn claims(&self) -> impl Iterator<Item = (&'static str, String)> {
         let addresses = self.spec.ip.iter().map(|address| ("ip", format!("the address {}", address.ip)));
-        let port = self.door().map(|door| ("listen", format!("the port {}", door.address.port())));
+        let port = self.listen_address().map(|listen_address| ("listen", format!("the port {}", listen_address.address.port())));
         addresses.chain(self.spec.unit.iter().map(|unit| ("unit", format!("the unit {unit}")))).chain(port)
     }
 }

@@ -64,7 +64,7 @@ impl Services {
         let (entries, kept) = (self.locate(Some(file), entries).await?, names.clone());
         let change: Change = Box::new(move |_, catalog| {
             if let Some(deletes) = &prune {
-                let goes = |service: &&Service| service.is_resident() && !kept.contains(&service.name);
+                let goes = |service: &&Service| service.is_builtin() && !kept.contains(&service.name);
                 if let Some(Service { name, .. }) =
                     catalog.wholes().filter(goes).find(|own| !dry_run && !deletes.contains(&own.name))
                 {
@@ -136,7 +136,7 @@ impl Services {
 
     pub(crate) async fn remove(self: &Arc<Self>, kind: Kind, name: Name, answers: &Answers) -> Outcome<String> {
         let rest = match find_as(&self.look().await?.catalog, &name, kind)? {
-            service if service.is_resident() => ", with its data",
+            service if service.is_builtin() => ", with its data",
             service if service.spec.is_kept() => ", with its checkpoint; its files stay",
             _ => "; its files stay",
         };
@@ -165,15 +165,15 @@ impl Services {
                 return Ok(());
             }
             world
-                .seats_of(node)
+                .groups_of(node)
                 .filter_map(|group| world.catalog.get(group))
                 .try_for_each(|own| world.require_no_maintenance(own))?;
             if let Some(group) = world
-                .seats_of(node)
+                .groups_of(node)
                 .find(|group| !world.catalog.is_member(group) && world.others_for(group, node).next().is_none())
             {
                 let reasons = world.refusals_of(group, |other| other != node);
-                return Err(Failure::new(match world.catalog.get(group).filter(|part| part.is_resident()) {
+                return Err(Failure::new(match world.catalog.get(group).filter(|part| part.is_builtin()) {
                     Some(part) => format!("{own} must keep {} until 'pulsar apply' widens its 'on': {reasons}", part.title()),
                     None => format!("{own} must keep service {group} until you stop it: {reasons}"),
                 }));
@@ -185,7 +185,7 @@ impl Services {
         if cancel {
             return Ok(format!("{name} takes services again; 'pulsar ha move' brings some back"));
         }
-        let moving = world.seats_of(node).filter(|group| !world.catalog.is_member(group)).flat_map(|group| world.needed(group));
+        let moving = world.groups_of(node).filter(|group| !world.catalog.is_member(group)).flat_map(|group| world.needed(group));
         let moving = Vec::from_iter(moving.map(|service| service.name.clone()));
         let ready = match self.until_ready(&moving, answers).await {
             Err(failure) if !before.catalog.standby.contains(&node) => {

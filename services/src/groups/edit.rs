@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - A change that is refused writes nothing, and creates no file system.
-//! - A service ends before another seat gets its name, its address or its unit.
+//! - A service ends before another resource group gets its name, its address or its unit.
 
 use super::catalog::{Catalog, Edition, Home, Move, Service, Term};
 use super::lack::Effect;
@@ -46,7 +46,8 @@ pub(super) fn preview(world: &World, change: &Change) -> Outcome<Catalog> {
     Ok(next)
 }
 
-/// Restarts each service with other addresses, unless it runs well under a keeper that can change them. Older keepers cannot.
+/// Restarts each service with other addresses, unless it runs well under a supervisor that can change them. Older supervisors
+/// cannot.
 fn restart_for_addresses(world: &World, next: &mut Catalog) {
     for new in &mut next.services {
         let can_change = world.is_ready(&new.name)
@@ -63,7 +64,7 @@ fn restart_for_addresses(world: &World, next: &mut Catalog) {
 fn bring_followers(world: &World, next: &mut Catalog) {
     let after = world.with(next);
     for (group, &(owner, term)) in world.holders.iter().filter(|(group, _)| !after.catalog.maintained.contains(*group)) {
-        let kept = after.reach(owner, group, |effect| effect <= Effect::NoSeat);
+        let kept = after.reach(owner, group, |effect| effect <= Effect::NoGroup);
         let is_new = |new: &Service| !world.catalog.active(group).any(|old| old.name == new.name && old.spec == new.spec);
         let is_lacking =
             after.catalog.active(group).nth(kept).is_some_and(|new| kept > 0 && is_new(new) && !world.is_ready(&new.name));
@@ -216,11 +217,11 @@ impl Services {
         }
         let (this, answers, (done, result)) = (self.clone(), answers.clone(), oneshot::channel());
         // The change continues if the client disconnects.
-        self.node.spawn(async move { drop(done.send(this.edit_in_turn(&change, &answers).await)) });
+        self.node.spawn(async move { drop(done.send(this.edit_under_lock(&change, &answers).await)) });
         result.await.unwrap_or_else(|_| Err(Failure::new("the daemon is stopping")))
     }
 
-    async fn edit_in_turn(&self, change: &Change, answers: &Answers) -> Outcome<World> {
+    async fn edit_under_lock(&self, change: &Change, answers: &Answers) -> Outcome<World> {
         if !store::exists(&self.node.config()) {
             let world = self.look().await?;
             let next = preview(&world, change)?;
@@ -229,35 +230,35 @@ impl Services {
             }
             Box::pin(self.create_store(answers)).await?;
         }
-        let (_one, life) = self.editing_turn().await?;
+        let (_one, life) = self.lock_for_edit().await?;
         let changed = self.edit_locked(change, life, answers).await;
         self.end_editing().await;
         changed
     }
 
     /// Takes the catalog's lock.
-    pub(crate) async fn editing_turn(&self) -> Outcome<(MutexGuard<'_, ()>, Incarnation)> {
-        let turn = async {
+    pub(crate) async fn lock_for_edit(&self) -> Outcome<(MutexGuard<'_, ()>, Incarnation)> {
+        let locked = async {
             let one = self.editing.lock().await;
             let _ = self.plans.subscribe().wait_for(|plans| plans.has_resumed).await;
             self.gather_offers().await;
             loop {
-                let (life, gate) = (lock::life(&self.node), self.gate.read().await);
+                let (life, restart_lock) = (lock::life(&self.node), self.restart_lock.read().await);
                 if let Some(life) = life
                     && Lock::CATALOG.take(&self.node, Term::default()).await
                 {
                     return (one, life);
                 }
-                drop(gate);
+                drop(restart_lock);
                 sleep(RETRY).await;
             }
         };
         let late = "another command is changing the services, or the cluster does not answer; nothing was changed";
-        timeout(LOCK_TIME_MAX, turn).await.map_err(|_| Failure::new(late))
+        timeout(LOCK_TIME_MAX, locked).await.map_err(|_| Failure::new(late))
     }
 
     pub(crate) async fn end_editing(&self) {
-        let _gate = self.gate.read().await;
+        let _restart_lock = self.restart_lock.read().await;
         Lock::CATALOG.release(&self.node).await;
     }
 
@@ -292,7 +293,7 @@ impl Services {
         written.map_err(|error| Failure::new(format!("{error}; 'pulsar ha status' shows whether the change has happened")))
     }
 
-    /// Deletes the data that belongs to no seat of this catalog, and to none of a later one.
+    /// Deletes the data that belongs to no resource group of this catalog, and to none of a later one.
     async fn sweep(&self, catalog: &Catalog) -> Outcome<()> {
         let keys = Vec::from_iter(catalog.services.iter().map(Service::data_key));
         let is_left = |key: &str| {
@@ -326,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn only_old_keepers_restart_for_addresses() {
+    fn only_old_supervisors_restart_for_addresses() {
         let mut world = world("a.ip = '::2'");
         run_on(&mut world, 1, &["a"]);
         let mut plan = |level, takes_care| {

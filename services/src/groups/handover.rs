@@ -1,17 +1,18 @@
-//! Keeps two owners of a seat apart in time.
+//! Keeps two owners of a resource group apart in time.
 //!
-//! An owner's permits end one *grace* after its node lease. So an election, which can outlast a lease, disturbs no service. The
-//! lock passes on at least half a grace after the lease has ended, and the successor then waits one more grace. That leaves the old
-//! keeper half a grace to freeze its programs.
+//! An owner's service leases end one *grace* after its node lease. So an election, which can outlast a lease, disturbs no
+//! service. The lock passes on at least half a grace after the lease has ended, and the successor then waits one more grace. That
+//! leaves the old supervisor half a grace to freeze its programs.
 //!
-//! A crash frees the lock at once, and the keeper then kills its programs at once. But a keeper that expects a restart keeps them
-//! until its permit ends. So the owner first marks the seat, and a successor that finds the mark waits for a whole permit.
+//! A crash frees the lock at once, and the supervisor then kills its programs at once. But a supervisor that expects a restart
+//! keeps them until its service lease ends. So the owner first marks the resource group, and a successor that finds the mark
+//! waits for a whole service lease.
 //!
-//! Invariant: the durable mark is `Restarting` whenever the keeper may expect a restart.
+//! Invariant: the durable mark is `Restarting` whenever the supervisor may expect a restart.
 //!
 //! Excludes: the fence for files, which needs no clock (`group`).
 
-use crate::messages::Permit;
+use crate::messages::ServiceLease;
 use cluster::{Instant, Timing};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -20,12 +21,12 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Mark {
-    /// Nothing of the seat runs.
+    /// Nothing of the resource group runs.
     #[default]
     Released,
-    /// The keeper ends its programs with the daemon.
+    /// The supervisor ends its programs with the daemon.
     Held,
-    /// The keeper may outlive the daemon.
+    /// The supervisor may outlive the daemon.
     Restarting,
 }
 
@@ -62,32 +63,32 @@ impl Marking {
 pub struct Tenure {
     grace: Duration,
     marking: Marking,
-    /// The last permit that was issued.
+    /// The last service lease that was issued.
     serial: u64,
-    /// The newest permit that the keeper has confirmed.
+    /// The newest service lease that the supervisor has confirmed.
     confirmed: u64,
-    /// The first and the last of the newest permits that have announced a restart.
+    /// The first and the last of the newest service leases that have announced a restart.
     warned: Option<(u64, u64)>,
 }
 
 impl Tenure {
-    /// Begins with a new keeper. The mark `Held` must be durable.
+    /// Begins with a new supervisor. The mark `Held` must be durable.
     pub fn new(timing: &Timing) -> Tenure {
         Tenure { grace: grace(timing), marking: Marking { mark: Mark::Held, changes: 0 }, serial: 0, confirmed: 0, warned: None }
     }
 
-    /// Continues with the keeper of the previous daemon, whose newest permit has this serial number.
+    /// Continues with the supervisor of the previous daemon, whose newest service lease has this serial number.
     pub fn resume(timing: &Timing, serial: u64) -> Tenure {
         let marking = Marking { mark: Mark::Restarting, changes: 0 };
         Tenure { marking, serial, confirmed: serial, warned: Some((serial, serial)), ..Tenure::new(timing) }
     }
 
-    /// Notes the newest permit that the keeper has.
+    /// Notes the newest service lease that the supervisor has.
     pub fn confirm(&mut self, serial: u64) {
         self.confirmed = serial;
     }
 
-    /// The number of permits that the keeper has not confirmed.
+    /// The number of service leases that the supervisor has not confirmed.
     pub fn unconfirmed(&self) -> u64 {
         self.serial.saturating_sub(self.confirmed)
     }
@@ -102,8 +103,15 @@ impl Tenure {
         self.marking
     }
 
-    /// Issues a permit. The node must have held the seat's lock after it read `lease_until`. `stored` is the durable marking.
-    pub fn permit(&mut self, lease_until: Instant, is_calm: bool, wants_restart: bool, stored: Option<Marking>) -> Permit {
+    /// Issues a service lease. The node must have held the resource group's lock after it read `lease_until`. `stored` is the
+    /// durable marking.
+    pub fn service_lease(
+        &mut self,
+        lease_until: Instant,
+        is_calm: bool,
+        wants_restart: bool,
+        stored: Option<Marking>,
+    ) -> ServiceLease {
         let expects_restart = wants_restart && stored == Some(self.marking(wants_restart));
         self.serial += 1;
         if expects_restart {
@@ -111,10 +119,10 @@ impl Tenure {
             self.warned = Some((first, self.serial));
         }
         let until = if lease_until == Instant(0) { lease_until } else { lease_until + self.grace };
-        Permit { serial: self.serial, until, is_calm: is_calm && !wants_restart, expects_restart }
+        ServiceLease { serial: self.serial, until, is_calm: is_calm && !wants_restart, expects_restart }
     }
 
-    /// Whether the keeper would keep its programs if the daemon ended now.
+    /// Whether the supervisor would keep its programs if the daemon ended now.
     pub fn is_warned(&self) -> bool {
         self.warned.is_some_and(|(first, last)| last == self.serial && self.confirmed >= first)
     }
@@ -128,16 +136,16 @@ mod tests {
     fn the_mark_surrounds_the_warning() {
         let (mut tenure, lease) = (Tenure::new(&Timing::default()), Instant(1));
         let held = tenure.marking(false);
-        assert!(!tenure.permit(lease, true, true, Some(held)).expects_restart);
+        assert!(!tenure.service_lease(lease, true, true, Some(held)).expects_restart);
         let first = tenure.marking(true);
-        let warning = tenure.permit(lease, true, true, Some(first));
+        let warning = tenure.service_lease(lease, true, true, Some(first));
         assert!(warning.expects_restart && !tenure.is_warned());
         tenure.confirm(warning.serial);
         assert!(tenure.is_warned());
-        let all_clear = tenure.permit(lease, true, false, Some(first));
+        let all_clear = tenure.service_lease(lease, true, false, Some(first));
         assert_eq!(tenure.marking(false).mark, Mark::Restarting);
         tenure.confirm(all_clear.serial);
         assert_eq!(tenure.marking(false).mark, Mark::Held);
-        assert!(!tenure.permit(lease, true, true, Some(first)).expects_restart, "the mark Held may still land");
+        assert!(!tenure.service_lease(lease, true, true, Some(first)).expects_restart, "the mark Held may still land");
     }
 }

@@ -25,7 +25,7 @@ impl Services {
     pub fn hooks_ended(&self, service: &str) {
         let (Ok(name), Some(world)) = (service.parse::<Name>(), self.world.borrow().clone()) else { return };
         let group = world.catalog.get(&name).filter(|own| own.spec.kind() == crate::spec::Kind::Service).map(|own| &own.group);
-        if group.is_some_and(|group| !self.seats.borrow().contains_key(group) || !self.node.cluster().lease_valid()) {
+        if group.is_some_and(|group| !self.groups.borrow().contains_key(group) || !self.node.cluster().lease_valid()) {
             self.late_hooks.lock().insert(name, LateHook { ended: self.node.cluster().now(), starts: None });
             self.wake.notify_one();
         }

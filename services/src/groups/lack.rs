@@ -5,7 +5,7 @@
 
 use super::catalog::{Home, Service};
 use super::world::{Offer, World};
-use crate::kind::SeatKind;
+use crate::kind::GroupKind;
 use crate::messages::{Mount, ServiceState};
 use crate::spec::{ROOT, Spec};
 use crate::{Means, Name, Trial, UnitFault};
@@ -28,7 +28,7 @@ pub(crate) enum Lack {
     Selection(Vec<String>),
     Consent(String),
     /// See [`Means::obstacle`].
-    Keeper(String),
+    Supervisor(String),
     /// The key of an option or a kind that only a later version knows.
     Version(String),
     Label(String),
@@ -59,7 +59,7 @@ pub(crate) enum Lack {
     UserId(String, u32),
     /// A new owner would take the addresses, but start no program.
     Maintenance,
-    /// The node's last start of the seat with this name has failed.
+    /// The node's last start of the resource group with this name has failed.
     FailedStart(Name),
     /// The size of the node's memory, which is too small for a partition.
     Memory(u64),
@@ -72,10 +72,10 @@ pub(crate) enum Effect {
     None,
     /// The start would probably fail. A rehearsal can be wrong, so the node still takes its turn when the others have failed.
     Doubt,
-    /// Each node would have to wait. So the node takes the seat, and starts the service later.
+    /// Each node would have to wait. So the node takes the resource group, and starts the service later.
     Waits,
-    /// The node takes no seat, but an owner may start the service.
-    NoSeat,
+    /// The node takes no resource group, but an owner may start the service.
+    NoGroup,
     /// The node must not start the service, but one that runs may continue.
     NoStart,
     /// The service must end on this node.
@@ -89,15 +89,15 @@ impl Lack {
             Lack::Rehearsal(_) | Lack::Check(_) | Lack::UserId(..) | Lack::Maintenance => Effect::Doubt,
             Lack::FailedStart(_) | Lack::Memory(_) => Effect::Doubt,
             Lack::Stray(_) | Lack::After(_) => Effect::Waits,
-            Lack::Removed | Lack::Down | Lack::Leaving | Lack::Standby | Lack::Stopping => Effect::NoSeat,
-            Lack::SameNode(_) | Lack::SameLabel(_) => Effect::NoSeat,
+            Lack::Removed | Lack::Down | Lack::Leaving | Lack::Standby | Lack::Stopping => Effect::NoGroup,
+            Lack::SameNode(_) | Lack::SameLabel(_) => Effect::NoGroup,
             Lack::Version(_) | Lack::User(_) | Lack::TriesCriu | Lack::Criu(_) | Lack::Library(_) | Lack::Unit(..) => {
                 Effect::NoStart
             }
-            // The mounts of a new daemon appear a moment after its seats.
+            // The mounts of a new daemon appear a moment after its resource groups.
             Lack::FileSystem | Lack::Mount(_) | Lack::SameMount(_) if means.awaits_mounts => Effect::NoStart,
             Lack::FileSystem | Lack::Mount(_) | Lack::SameMount(_) => Effect::NoRun,
-            Lack::Selection(_) | Lack::Consent(_) | Lack::Keeper(_) | Lack::Label(_) | Lack::Systemd => Effect::NoRun,
+            Lack::Selection(_) | Lack::Consent(_) | Lack::Supervisor(_) | Lack::Label(_) | Lack::Systemd => Effect::NoRun,
         }
     }
 }
@@ -115,7 +115,7 @@ impl fmt::Display for Lack {
             Lack::Stopping => write!(f, "is stopping"),
             Lack::Selection(on) => write!(f, "is not selected by --on {}", on.join(",")),
             Lack::Consent(user) => write!(f, "does not allow {user} (run 'pulsar allow --add {user}' there)"),
-            Lack::Keeper(why) | Lack::Criu(why) | Lack::Rehearsal(why) => f.write_str(why),
+            Lack::Supervisor(why) | Lack::Criu(why) | Lack::Rehearsal(why) => f.write_str(why),
             Lack::Label(key) => write!(f, "has no label {key} (run 'pulsar node label')"),
             Lack::Version(key) => write!(f, "may not know the option {key:?} (upgrade all nodes)"),
             Lack::Systemd => write!(f, "runs no systemd"),
@@ -197,8 +197,8 @@ impl World {
             Lack::Selection(spec.on.clone())
         } else if !means.allows(user) {
             Lack::Consent(user.into())
-        } else if let Some(obstacle) = means.obstacle.as_ref().filter(|_| !service.is_resident()) {
-            Lack::Keeper(obstacle.clone())
+        } else if let Some(obstacle) = means.obstacle.as_ref().filter(|_| !service.is_builtin()) {
+            Lack::Supervisor(obstacle.clone())
         } else if let Some(key) = service.spread().filter(|key| self.label(node, key).is_none()) {
             Lack::Label(key.clone())
         } else if spec.unit.is_some() && !means.has_systemd {
@@ -214,9 +214,9 @@ impl World {
                 |(path, known): &(&String, &String)| means.survey.libraries.get(*path).is_some_and(|own| own != *known);
             match (service.kind(), &means.survey.criu) {
                 // The members should begin as clones, if they can.
-                (SeatKind::Member, Some(Trial::Running)) | (SeatKind::Kept, None | Some(Trial::Running)) => Lack::TriesCriu,
-                (SeatKind::Kept, Some(Trial::Failed(why))) => Lack::Criu(why.clone()),
-                (SeatKind::Kept, Some(Trial::Passed)) => Lack::Library(self.libraries(service).find(is_other)?.0.clone()),
+                (GroupKind::Member, Some(Trial::Running)) | (GroupKind::Kept, None | Some(Trial::Running)) => Lack::TriesCriu,
+                (GroupKind::Kept, Some(Trial::Failed(why))) => Lack::Criu(why.clone()),
+                (GroupKind::Kept, Some(Trial::Passed)) => Lack::Library(self.libraries(service).find(is_other)?.0.clone()),
                 _ => {
                     means.survey.units.get_key_value(spec.unit.as_ref()?).map(|(unit, fault)| Lack::Unit(unit.clone(), *fault))?
                 }
@@ -224,7 +224,7 @@ impl World {
         })
     }
 
-    /// Why a node takes no seat at all.
+    /// Why a node takes no resource group at all.
     pub(super) fn absence(&self, node: NodeId) -> Option<Lack> {
         match self.config.nodes.get(&node) {
             None => Some(Lack::Removed),
@@ -249,7 +249,7 @@ impl World {
 
     /// A real start knows more than a rehearsal. Only the check of an address alone is as good, and is newer.
     fn failed_start(&self, node: NodeId, service: &Service) -> Option<Lack> {
-        let record = self.records.get(&service.name).filter(|_| service.kind() == SeatKind::Program)?;
+        let record = self.records.get(&service.name).filter(|_| service.kind() == GroupKind::Program)?;
         let has_failed = record.history(self.catalog.basis(&service.group)).failed_starts.contains(&node);
         (has_failed && !self.is_healthy(node, &service.group)).then(|| Lack::FailedStart(service.group.clone()))
     }
@@ -286,13 +286,14 @@ impl World {
         self.lacks(node, self.means(node), service).next()
     }
 
-    /// The number of a seat's services, from the first one on, whose lacks on a node all have effects that `is_borne` accepts.
+    /// The number of a resource group's services, from the first one on, whose lacks on a node all have effects that `is_borne`
+    /// accepts.
     pub(crate) fn reach(&self, node: NodeId, group: &Name, is_borne: impl Fn(Effect) -> bool) -> usize {
         let means = self.means(node);
         self.catalog.active(group).take_while(|own| self.lacks(node, means, own).all(|lack| is_borne(lack.effect(means)))).count()
     }
 
-    /// The number of a seat's services that a node would try.
+    /// The number of a resource group's services that a node would try.
     pub(crate) fn fit(&self, node: NodeId, group: &Name) -> usize {
         self.reach(node, group, |effect| effect <= Effect::Waits)
     }
@@ -308,7 +309,7 @@ impl World {
         self.catalog.active(group).take_while(move |service| service.name == *group || is_up(service))
     }
 
-    /// The nodes beside this one that could take a seat over now.
+    /// The nodes beside this one that could take a resource group over now.
     pub(crate) fn others_for<'a>(&'a self, group: &'a Name, node: NodeId) -> impl Iterator<Item = NodeId> {
         let needed = self.needed(group).count();
         let could = move |other| self.reach(other, group, |effect| effect == Effect::None) >= needed;

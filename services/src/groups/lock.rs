@@ -1,4 +1,4 @@
-//! The cluster locks of this layer: one for each seat, and one for the catalog.
+//! The cluster locks of this layer: one for each resource group, and one for the catalog.
 //!
 //! They are bytes of an object that is no file. So no program can take them through a mount.
 
@@ -11,12 +11,12 @@ use sld::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
 use sld::{ObjectId, SavedLocks};
 use std::future::pending;
 
-pub(crate) const SEATS: ObjectId = ObjectId::Task(u32::MAX - 2, 0);
+pub(crate) const GROUPS: ObjectId = ObjectId::Task(u32::MAX - 2, 0);
 const CATALOG: ObjectId = ObjectId::Task(u32::MAX - 2, 1);
 
 /// Whether the previous daemon has left locks of this layer.
-pub fn has_seats(saved_locks: &SavedLocks) -> bool {
-    saved_locks.objects().any(|object| [SEATS, CATALOG].contains(&object))
+pub fn has_resource_groups(saved_locks: &SavedLocks) -> bool {
+    saved_locks.objects().any(|object| [GROUPS, CATALOG].contains(&object))
 }
 
 /// This node's incarnation, if it is a member.
@@ -37,12 +37,13 @@ impl Lock {
 
     pub(crate) fn of(group: &Name) -> Lock {
         let hash = blake3::hash(group.as_str().as_bytes());
-        Lock { object: SEATS, byte: hash.as_bytes().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes) >> 1) }
+        Lock { object: GROUPS, byte: hash.as_bytes().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes) >> 1) }
     }
 
     /// The locks that this node holds.
     pub(crate) fn all(node: &Node) -> Vec<Lock> {
-        let held = node.locks().0.list().into_iter().filter(|lock| !lock.waits && [SEATS, CATALOG].contains(&lock.target.object));
+        let held =
+            node.locks().0.list().into_iter().filter(|lock| !lock.waits && [GROUPS, CATALOG].contains(&lock.target.object));
         held.map(|lock| Lock { object: lock.target.object, byte: lock.range.start }).collect()
     }
 

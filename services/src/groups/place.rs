@@ -1,12 +1,13 @@
-//! Chooses the owner of each seat. Every node computes the same choice, and the seat's lock decides every race.
+//! Chooses the owner of each resource group. Every node computes the same choice, and the resource group's lock decides every
+//! race.
 //!
-//! An owner keeps its seat until it has a reason to yield. A free seat goes to the best candidate. The others follow one by one, in
-//! case that one does not act.
+//! An owner keeps its resource group until it has a reason to yield. A free resource group goes to the best candidate. The others
+//! follow one by one, in case that one does not act.
 
 use super::catalog::{Service, Term};
 use super::lack::{Effect, Lack};
 use super::world::World;
-use crate::messages::{Gate, Member, Orders, Progress};
+use crate::messages::{Member, Orders, Progress, RunPermission};
 use crate::reason::Reason;
 use crate::{Means, Name};
 use cluster::{FsId, NodeId, VecMap};
@@ -24,19 +25,19 @@ const PAUSE_WHILE_HEALTHY: Duration = Duration::from_secs(1);
 const STALL_MAX: Duration = Duration::from_secs(120);
 
 impl World {
-    /// Whether a seat begins with an address alone, whose check passes on this node.
+    /// Whether a resource group begins with an address alone, whose check passes on this node.
     pub(super) fn is_healthy(&self, node: NodeId, group: &Name) -> bool {
         let found = self.catalog.get(group).and_then(|first| self.means(node).findings(first));
         found.is_some_and(|found| found.check == Some(Ok(())))
     }
 
-    /// The node that a seat has left for a move that has failed.
+    /// The node that a resource group has left for a move that has failed.
     fn origin(&self, group: &Name) -> Option<NodeId> {
         let (order, record) = (self.catalog.moves.get(group)?, self.records.get(group)?);
         order.from.filter(|_| record.term == order.term.next() && record.progress.has_given_up && !record.progress.has_served)
     }
 
-    /// The nodes that can take a seat, the best one first. `loads` has the number of seats on each.
+    /// The nodes that can take a resource group, the best one first. `loads` has the number of resource groups on each.
     pub(crate) fn candidates(&self, group: &Name, loads: &VecMap<NodeId, usize>) -> Vec<NodeId> {
         let Some(first) = self.catalog.active(group).next() else { return Vec::new() };
         let (record, failed) = (self.records.get(group), self.history(group).nodes);
@@ -62,14 +63,15 @@ impl World {
         nodes
     }
 
-    /// The free seats that a node can take, each with how long the node must leave it to others.
+    /// The free resource groups that a node can take, each with how long the node must leave it to others.
     pub(crate) fn place(&self, node: NodeId) -> BTreeMap<Name, Duration> {
         let mut loads = VecMap::new();
         self.holders.values().for_each(|(holder, _)| *loads.entry(*holder).or_default() += 1);
         let mut waits = BTreeMap::new();
-        // Some seats keep apart, so each choice must see the earlier ones. A node that returns gets its own member of a troupe back.
+        // Some resource groups keep apart, so each choice must see the earlier ones. A node that returns gets its own member of a
+        // troupe back.
         let (mut planned, mut free) =
-            (Cow::Borrowed(self), Vec::from_iter(self.catalog.seats().filter(|group| !self.holders.contains_key(*group))));
+            (Cow::Borrowed(self), Vec::from_iter(self.catalog.groups().filter(|group| !self.holders.contains_key(*group))));
         free.sort_by_key(|group| self.awaited(group).is_none_or(|(last, _)| !self.offers.contains_key(&last)));
         for group in free {
             let candidates = planned.candidates(group, &loads);
@@ -85,24 +87,24 @@ impl World {
         waits
     }
 
-    /// How long a seat stays free before its best candidate tries again.
+    /// How long a resource group stays free before its best candidate tries again.
     fn pause(&self, group: &Name, best: NodeId) -> Duration {
         let history = self.history(group);
         if !history.nodes.contains(&best) || self.records.get(group).is_none_or(|record| !record.progress.has_given_up) {
             return Duration::ZERO;
         }
         let repeats = history.terms.saturating_sub(history.nodes.len() as u32);
-        let pause = crate::programs::keeper::pause_after(repeats);
+        let pause = crate::programs::supervisor::pause_after(repeats);
         // A check that passes does not show that the start would work.
         let has_recovered = self.is_healthy(best, group) && !matches!(history.failures.last, Some((_, Reason::CannotStart(_))));
         if has_recovered { pause.min(PAUSE_WHILE_HEALTHY) } else { pause }
     }
 
-    /// Whether an owner must give its seat up. A node that could merely run more of it is no reason.
+    /// Whether an owner must give its resource group up. A node that could merely run more of it is no reason.
     fn must_yield(&self, group: &Name, (node, term): (NodeId, Term), means: &Means, progress: &Progress) -> bool {
         let runs = |service: &Service| progress.members.get(&service.name).is_some_and(|member| member.runs.is_some());
         let can_keep = |service: &&Service| {
-            let limit = if runs(service) { Effect::NoStart } else { Effect::NoSeat };
+            let limit = if runs(service) { Effect::NoStart } else { Effect::NoGroup };
             self.lacks(node, means, service).all(|lack| lack.effect(means) <= limit)
         };
         let kept = self.catalog.active(group).take_while(can_keep).count();
@@ -127,34 +129,38 @@ impl World {
             || fails_check && others().any(|other| self.is_healthy(other, group) && self.fit(other, group) >= kept)
     }
 
-    /// The orders of a seat's owner, as far as other nodes can tell. `None` if it has no owner that stays.
+    /// The orders of a resource group's owner, as far as other nodes can tell. `None` if it has no owner that stays.
     pub(crate) fn expected_orders(&self, group: &Name) -> Option<Orders> {
         let (owner, record) = (*self.holders.get(group)?, self.live(group)?);
         self.orders(group, owner, self.means(owner.0), &record.progress)
     }
 
-    fn gate(&self, node: NodeId, means: &Means, service: &Service) -> Gate {
+    fn permission(&self, node: NodeId, means: &Means, service: &Service) -> RunPermission {
         if service.is_stopped {
-            return Gate::Shut(Reason::Stopped);
+            return RunPermission::Shut(Reason::Stopped);
         }
         let name = || node_name(&self.config, node);
-        let gate = |lack: Lack| match (lack.effect(means), lack) {
-            (Effect::None | Effect::Doubt | Effect::NoSeat, _) => None,
-            (_, Lack::After(other)) => Some(Gate::Wait(Reason::WaitsFor(other.to_string()))),
-            (_, Lack::Stray(other)) => Some(Gate::Wait(Reason::CannotStart(format!("{other} runs its unit")))),
-            (Effect::Waits | Effect::NoStart, lack) => Some(Gate::Wait(Reason::CannotStart(format!("{} {lack}", name())))),
-            (Effect::NoRun, lack) => Some(Gate::Shut(Reason::CannotRunBeside(format!("{}: {} {lack}", service.group, name())))),
+        let permission = |lack: Lack| match (lack.effect(means), lack) {
+            (Effect::None | Effect::Doubt | Effect::NoGroup, _) => None,
+            (_, Lack::After(other)) => Some(RunPermission::Wait(Reason::WaitsFor(other.to_string()))),
+            (_, Lack::Stray(other)) => Some(RunPermission::Wait(Reason::CannotStart(format!("{other} runs its unit")))),
+            (Effect::Waits | Effect::NoStart, lack) => {
+                Some(RunPermission::Wait(Reason::CannotStart(format!("{} {lack}", name()))))
+            }
+            (Effect::NoRun, lack) => {
+                Some(RunPermission::Shut(Reason::CannotRunBeside(format!("{}: {} {lack}", service.group, name()))))
+            }
         };
-        self.lacks(node, means, service).find_map(gate).unwrap_or(Gate::Open)
+        self.lacks(node, means, service).find_map(permission).unwrap_or(RunPermission::Open)
     }
 
-    /// The position of the first service of a seat that follows a program.
+    /// The position of the first service of a resource group that follows a program.
     pub(crate) fn first_follower(&self, group: &Name) -> Option<usize> {
-        self.catalog.group(group).position(|service| service.spec.has_program()).map(|at| at + 1)
+        self.catalog.services_in(group).position(|service| service.spec.has_program()).map(|at| at + 1)
     }
 
-    /// The orders of an owner for its keeper. `None` if the owner must yield the seat. The owner's own `means` decide, whatever the
-    /// store says about them.
+    /// The orders of an owner for its supervisor. `None` if the owner must yield the resource group. The owner's own `means`
+    /// decide, whatever the store says about them.
     pub(crate) fn orders(
         &self,
         group: &Name,
@@ -168,7 +174,7 @@ impl World {
         let member = |service: &Service| Member {
             name: service.name.clone(),
             edition: service.edition,
-            gate: self.gate(node, means, service),
+            permission: self.permission(node, means, service),
             spec: service.spec.clone(),
             mount: self.mount(means, service).ok().flatten(),
             born: service.born,
@@ -186,7 +192,7 @@ impl World {
             term,
             edition: self.catalog.edition,
             basis,
-            members: self.catalog.group(group).map(member).collect(),
+            members: self.catalog.services_in(group).map(member).collect(),
             // A follower that fails everywhere must not keep the services before it down.
             stays_from: has_tried_all.then_some(1),
             spares_from: self.first_follower(group),
@@ -201,7 +207,7 @@ impl World {
             Some(home) => service.more_homes.iter().chain([home]).any(|home| held_up.contains_key(&home.fs)),
             None => held_up.values().any(|time| *time < STALL_MAX),
         };
-        self.catalog.group(group).filter(suffers).map(|service| service.name.clone()).collect()
+        self.catalog.services_in(group).filter(suffers).map(|service| service.name.clone()).collect()
     }
 }
 
@@ -234,14 +240,14 @@ pub(crate) mod tests {
         "a".parse().unwrap()
     }
 
-    /// The seats that each node takes at once.
+    /// The resource groups that each node takes at once.
     fn taken(world: &World) -> Vec<String> {
         let at_once =
             |id| world.place(NodeId(id)).into_iter().filter(|(_, wait)| wait.is_zero()).map(|(group, _)| group.to_string());
         (1..=3).map(|id| at_once(id).collect()).collect()
     }
 
-    /// Lets the best candidate take the seat `a`, and give up.
+    /// Lets the best candidate take the resource group `a`, and give up.
     fn fail_once(world: &mut World) -> u32 {
         let best = world.candidates(&a(), &VecMap::new())[0];
         let mut record: Record =
@@ -251,7 +257,7 @@ pub(crate) mod tests {
         best.0
     }
 
-    /// Lets a node hold the seat `a` in a new term, and run these services.
+    /// Lets a node hold the resource group `a` in a new term, and run these services.
     pub(crate) fn run_on(world: &mut World, node: u32, names: &[&str]) {
         let mut record: Record =
             world.records.remove(&a()).unwrap_or_default().succeed((NodeId(node), Incarnation(1)), &world.catalog, &a());
@@ -329,7 +335,7 @@ pub(crate) mod tests {
         let mut world = world("a.after = 'b'\nb");
         run_on(&mut world, 1, &["a"]);
         assert_eq!(world.others_for(&a(), NodeId(1)).count(), 0);
-        assert_eq!(world.expected_orders(&a()).unwrap().members[0].gate, Gate::Wait(Reason::WaitsFor("b".into())));
+        assert_eq!(world.expected_orders(&a()).unwrap().members[0].permission, RunPermission::Wait(Reason::WaitsFor("b".into())));
     }
 
     #[test]
@@ -369,7 +375,7 @@ pub(crate) mod tests {
     fn a_returning_node_moves_no_healthy_service() {
         let mut world = world("a\nb.with = 'a'\nb.on = 'n1'");
         run_on(&mut world, 2, &["a"]);
-        assert!(matches!(world.expected_orders(&a()).unwrap().members[1].gate, Gate::Shut(_)));
+        assert!(matches!(world.expected_orders(&a()).unwrap().members[1].permission, RunPermission::Shut(_)));
         run_on(&mut world, 2, &["a", "b"]);
         assert!(world.expected_orders(&a()).is_none(), "the follower would have to stop");
     }
@@ -391,7 +397,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn seats_follow_preferences_then_loads() {
+    fn groups_follow_preferences_then_loads() {
         assert_eq!(taken(&world("a\nb\nc\nd")), ["ad", "b", "c"]);
         assert_eq!(taken(&world("a.on = 'rack=c, n1'\nb.on = 'n3'\nc.with = 'b'")), ["", "", "ab"]);
     }
@@ -443,7 +449,7 @@ pub(crate) mod tests {
         world.catalog.services[0].spec.unit = Some("db.service".into());
         world.offers.get_mut(&NodeId(2)).unwrap().means.survey.units = [("db.service".into(), UnitFault::Active)].into();
         let orders = world.orders(&a(), (NodeId(1), Term(1)), &Means { has_systemd: true, ..means(ROOT) }, &Progress::default());
-        assert_eq!(orders.unwrap().members[0].gate, Gate::Wait(Reason::CannotStart("n2 runs its unit".into())));
+        assert_eq!(orders.unwrap().members[0].permission, RunPermission::Wait(Reason::CannotStart("n2 runs its unit".into())));
     }
 
     #[test]

@@ -8,7 +8,7 @@
 use super::catalog::Service;
 use super::world::World;
 use crate::agent::Question;
-use crate::kind::SeatKind;
+use crate::kind::GroupKind;
 use crate::messages::{Progress, ServiceState};
 use crate::{Findings, Means, Name, Rehearsal, Services};
 use cluster::{Instant, NodeId};
@@ -23,7 +23,7 @@ const EVERY: Duration = Duration::from_secs(10);
 const EVERY_PER_SERVICE: Duration = Duration::from_millis(500);
 /// The number of rehearsals that begin together.
 const BURST_MAX: usize = 8;
-/// How long a command or a free seat waits for a rehearsal.
+/// How long a command or a free resource group waits for a rehearsal.
 pub(crate) const TIME_MAX: Duration = Duration::from_secs(2);
 /// The pause between two looks at the rehearsals that a command waits for.
 const LOOK: Duration = Duration::from_millis(10);
@@ -41,7 +41,7 @@ pub(crate) struct Series {
 
 impl World {
     fn rehearsal(&self, node: NodeId, means: &Means, service: &Service) -> Option<Rehearsal> {
-        let mut spec = matches!(service.kind(), SeatKind::Program | SeatKind::Kept).then(|| service.spec.clone())?;
+        let mut spec = matches!(service.kind(), GroupKind::Program | GroupKind::Kept).then(|| service.spec.clone())?;
         let lines = spec.check.iter().filter(|_| spec.has_program()).chain(&spec.care.before_start).cloned().collect();
         // The server behind an address alone runs on every node.
         spec.check
@@ -53,12 +53,12 @@ impl World {
 }
 
 impl Services {
-    /// Begins the rehearsals that are due. Returns the seats that still lack a first result.
+    /// Begins the rehearsals that are due. Returns the resource groups that still lack a first result.
     pub(crate) fn rehearse(self: &Arc<Self>) -> BTreeSet<Name> {
         let Some(world) = self.world.borrow().clone() else { return BTreeSet::new() };
         let (means, node, now) = (self.means(), self.node.cluster().local(), self.node.cluster().now());
         let mut all = self.rehearsals.lock();
-        all.retain(|name, series| series.is_running || world.catalog.get(name).is_some_and(|own| !own.is_resident()));
+        all.retain(|name, series| series.is_running || world.catalog.get(name).is_some_and(|own| !own.is_builtin()));
         for rehearsal in world.catalog.services.iter().filter_map(|service| world.rehearsal(node, &means, service)) {
             let known = all.get(&rehearsal.name);
             if known.is_none_or(|series| series.rehearsal != rehearsal) {
@@ -140,9 +140,9 @@ impl Services {
         all
     }
 
-    /// Lets all nodes rehearse the services of some seats again, so that a command judges the present.
+    /// Lets all nodes rehearse the services of some resource groups again, so that a command judges the present.
     pub(crate) async fn rehearse_everywhere(&self, world: &World, is_meant: impl Fn(&Name) -> bool) {
-        let meant = world.catalog.services.iter().filter(|service| !service.is_resident() && is_meant(&service.group));
+        let meant = world.catalog.services.iter().filter(|service| !service.is_builtin() && is_meant(&service.group));
         let names = Vec::from_iter(meant.map(|service| service.name.clone()));
         for node in Vec::from_iter(world.offers.keys().copied().filter(|_| !names.is_empty())) {
             let _: Option<bool> = self.ask(node, &Question::RehearseAgain(names.clone())).await;

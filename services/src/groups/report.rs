@@ -29,7 +29,7 @@ impl World {
         others.chain(self.oversized(service).map(|problem| format!("warning: {}", problem.what))).collect()
     }
 
-    /// Says why some nodes cannot take a seat over.
+    /// Says why some nodes cannot take a resource group over.
     pub(crate) fn refusals_of(&self, group: &Name, is_meant: impl Fn(NodeId) -> bool) -> String {
         let why_not = |id| self.needed(group).find_map(|service| self.why_not(id, service));
         let nodes = self.config.nodes.iter().filter(|(id, _)| is_meant(**id));
@@ -82,7 +82,7 @@ impl World {
 
     /// The stopped service that keeps this one from running. That may be this one itself.
     pub(crate) fn stopped_before<'a>(&'a self, service: &'a Service) -> Option<&'a Name> {
-        let before = self.catalog.group(&service.group).take_while(|other| other.name != service.name);
+        let before = self.catalog.services_in(&service.group).take_while(|other| other.name != service.name);
         [service].into_iter().chain(before).find(|other| other.is_stopped).map(|other| &other.name)
     }
 

@@ -1,6 +1,7 @@
-//! Keeps the term of a service from falling when it changes its seat.
+//! Keeps the term of a service from falling when it changes its resource group.
 //!
-//! Each seat counts its own terms. A service adds its *lead* to that count, so outside systems can refuse its old owners.
+//! Each resource group counts its own terms. A service adds its *lead* to that count, so outside systems can refuse its old
+//! owners.
 
 use super::catalog::Catalog;
 use super::handover::Mark;
@@ -18,7 +19,7 @@ const PAST_MAX: usize = 1024;
 #[serde(default)]
 pub(crate) struct Terms {
     leads: BTreeMap<Name, u32>,
-    /// The last term of each service that has left its seat, the newest entry last.
+    /// The last term of each service that has left its resource group, the newest entry last.
     past: Vec<(Name, u32)>,
 }
 
@@ -41,7 +42,7 @@ impl Terms {
 }
 
 impl Services {
-    /// Sets the leads in `next`. The services that leave their seats must have ended.
+    /// Sets the leads in `next`. The services that leave their resource groups must have ended.
     pub(super) async fn carry_terms(&self, before: &Catalog, next: &mut Catalog) -> Outcome<()> {
         let (store, mut terms) = (Store::open(&self.node).await?, next.terms.clone());
         let leave: fn(&mut Terms, &Name, &Record) = Terms::leave;
@@ -64,7 +65,7 @@ mod tests {
     use crate::groups::catalog::Term;
 
     #[test]
-    fn terms_rise_across_seats() {
+    fn terms_rise_across_groups() {
         let (mut terms, name) = (Terms::default(), "b".parse().unwrap());
         let group = |term, mark| {
             let mut record = Record::default();

@@ -5,7 +5,7 @@ use super::handover::Mark;
 use super::lack::Effect;
 use super::world::World;
 use crate::admin::{Answers, find};
-use crate::kind::SeatKind;
+use crate::kind::GroupKind;
 use crate::messages::ServiceState;
 use crate::reason::Reason;
 use crate::spec::Kind;
@@ -32,7 +32,7 @@ const LINES: usize = 10;
 pub(super) const KEEPS_TRYING: &str = "the cluster keeps trying";
 
 impl World {
-    pub(super) fn seats_of(&self, node: NodeId) -> impl Iterator<Item = &Name> {
+    pub(super) fn groups_of(&self, node: NodeId) -> impl Iterator<Item = &Name> {
         self.holders.iter().filter(move |(_, (holder, _))| *holder == node).map(|(group, _)| group)
     }
 
@@ -74,13 +74,13 @@ impl World {
         for service in self.catalog.services.iter().filter(|service| !self.is_ready(&service.name)) {
             let (group, failed) = (&service.group, self.history(&service.group));
             let before: Vec<&Name> =
-                self.catalog.group(group).map(|other| &other.name).take_while(|name| **name != service.name).collect();
+                self.catalog.services_in(group).map(|other| &other.name).take_while(|name| **name != service.name).collect();
             // A follower stays with the program before it.
             let leader =
                 self.first_follower(group).filter(|at| *at <= before.len()).and_then(|at| self.catalog.get(before[at - 1]));
             let is_able = |node: &&NodeId| match leader.filter(|leader| self.has_arrived(leader)) {
                 Some(_) if self.holder(group) != Some(**node) => false,
-                Some(_) => self.reach(**node, group, |effect| effect <= Effect::NoSeat) > before.len(),
+                Some(_) => self.reach(**node, group, |effect| effect <= Effect::NoGroup) > before.len(),
                 None => self.fit(**node, group) > before.len(),
             };
             let mut able = self.offers.keys().filter(is_able).peekable();
@@ -90,7 +90,7 @@ impl World {
                 .filter(|record| record.progress.basis == self.catalog.basis(group) && record.progress.failures.count > 1);
             let has_failed = |node: &NodeId| failed.nodes.contains(node) || stays.and_then(|record| record.node()) == Some(*node);
             let is_lost = able.peek().is_none() || is_culprit && able.all(has_failed) || self.stray_node(service).is_some();
-            // A cell needs longer for its first checkpoint than a command waits for a service that has failed everywhere.
+            // A shim needs longer for its first checkpoint than a command waits for a service that has failed everywhere.
             let is_trying = service.spec.is_kept() && self.is_starting(service);
             let may_change = is_trying || self.awaits_trial(service);
             // The status keeps the last failure during a restore, which may well succeed.
@@ -166,9 +166,9 @@ impl Services {
         }
         let mut lines = vec![format!("{waits}{} {}", cause.title(), status.reason)];
         // The first member's output speaks for a troupe.
-        let name = &if cause.kind() == SeatKind::Leader { name.part(1) } else { name.clone() };
+        let name = &if cause.kind() == GroupKind::Leader { name.part(1) } else { name.clone() };
         let speaker = world.catalog.get(name).unwrap_or(cause);
-        let (group, has_output) = (&speaker.group, !speaker.is_resident() && world.status_of(speaker).starts > 0);
+        let (group, has_output) = (&speaker.group, !speaker.is_builtin() && world.status_of(speaker).starts > 0);
         if let Some(node) = world.records.get(group).and_then(|record| record.node()).filter(|_| has_output) {
             let last = self.excerpt(node, name, Part::Last(LINES)).await.unwrap_or_default().since_start(name);
             lines.extend((!last.is_empty()).then(|| format!("its last lines on {}:", node_name(&world.config, node))));
@@ -196,7 +196,7 @@ impl Services {
             let mut is_down = |service: &&Service| {
                 let Some(record) = world.records.get(&service.group) else { return true };
                 if world.holder(&service.group).is_none() {
-                    // An owner that is dead may still have a permit.
+                    // An owner that is dead may still have a service lease.
                     let since = *free_since.entry((service.group.clone(), record.term)).or_insert_with(Instant::now);
                     return record.mark == Mark::Released || since.elapsed() >= record.mark.delay(&self.timing);
                 }

@@ -1,4 +1,4 @@
-//! The state of all seats, as one node has read it: the catalog, each node's offer, and each seat's record.
+//! The state of all resource groups, as one node has read it: the catalog, each node's offer, and each resource group's record.
 
 use super::catalog::{Catalog, Edition, Service, Term};
 use super::handover::Mark;
@@ -36,7 +36,7 @@ impl Offer {
     }
 }
 
-/// The failures of a seat's earlier terms.
+/// The failures of a resource group's earlier terms.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct History {
@@ -49,7 +49,7 @@ pub(crate) struct History {
     pub failed_starts: Vec<NodeId>,
 }
 
-/// The newest owner's word on a seat. It outlives the seat, so that the terms of a name only rise.
+/// The newest owner's word on a resource group. It outlives the resource group, so that the terms of a name only rise.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Record {
@@ -66,7 +66,7 @@ pub(crate) struct Record {
     began: Edition,
     /// The starts in earlier terms.
     starts: BTreeMap<Name, u64>,
-    /// The state of each cell at its last checkpoint, in any term.
+    /// The state of each shim at its last checkpoint, in any term.
     #[serde(deserialize_with = "unknown::skip")]
     checkpoints: BTreeMap<Name, Inside>,
     #[serde(flatten)]
@@ -103,7 +103,7 @@ impl Record {
             history.nodes.retain(|other| *other != node);
             history.nodes.push(node);
             history.terms = history.terms.saturating_add(1);
-            // An older keeper does not say whether it has served.
+            // An older supervisor does not say whether it has served.
             let is_known = self.progress.takes_care || self.progress.members.is_empty();
             if is_known && !self.progress.has_served && !history.failed_starts.contains(&node) {
                 history.failed_starts.push(node);
@@ -141,16 +141,22 @@ impl Record {
             term,
             mark: Mark::Held,
             progress: Progress { term, basis, ..Progress::default() },
-            users: catalog.group(group).filter_map(|own| Some((own.name.clone(), self.users.get(&own.name)?.clone()))).collect(),
+            users: catalog
+                .services_in(group)
+                .filter_map(|own| Some((own.name.clone(), self.users.get(&own.name)?.clone())))
+                .collect(),
             history: self.history(basis),
             began: catalog.edition,
-            starts: catalog.group(group).map(|service| (service.name.clone(), self.starts(service))).collect(),
-            checkpoints: catalog.group(group).filter_map(|own| Some((own.name.clone(), self.checkpoint(own)?.clone()))).collect(),
+            starts: catalog.services_in(group).map(|service| (service.name.clone(), self.starts(service))).collect(),
+            checkpoints: catalog
+                .services_in(group)
+                .filter_map(|own| Some((own.name.clone(), self.checkpoint(own)?.clone())))
+                .collect(),
             unknown: self.unknown.clone(),
         }
     }
 
-    /// Takes in the keeper's newest word.
+    /// Takes in the supervisor's newest word.
     pub(crate) fn update(&mut self, progress: Progress) {
         // If the start works on a node where it has failed, the cause was probably common to all.
         if progress.has_served && self.node().is_some_and(|node| self.history.failed_starts.contains(&node)) {
@@ -161,8 +167,8 @@ impl Record {
         } else if progress.is_steady {
             self.history = History { failed_starts: std::mem::take(&mut self.history.failed_starts), ..History::default() };
         }
-        let cells = progress.members.iter().filter_map(|(name, member)| Some((name.clone(), member.inside.clone()?)));
-        self.checkpoints.extend(cells.filter(|(_, inside)| inside.checkpoint_at.is_some()));
+        let shims = progress.members.iter().filter_map(|(name, member)| Some((name.clone(), member.inside.clone()?)));
+        self.checkpoints.extend(shims.filter(|(_, inside)| inside.checkpoint_at.is_some()));
         self.progress = progress;
         self.users.append(&mut self.progress.users);
         self.progress.members.values_mut().filter_map(|member| member.inside.as_mut()).for_each(|inside| inside.libraries = None);
@@ -175,9 +181,9 @@ pub(crate) struct World {
     pub catalog: Catalog,
     /// The offers that are still valid.
     pub offers: VecMap<NodeId, Offer>,
-    /// One for each seat of the catalog.
+    /// One for each resource group of the catalog.
     pub records: BTreeMap<Name, Record>,
-    /// The seats whose locks are taken.
+    /// The resource groups whose locks are taken.
     pub holders: BTreeMap<Name, (NodeId, Term)>,
 }
 
@@ -197,7 +203,7 @@ impl World {
             let offer: Option<Offer> = store.get(&Offer::key(id)).await?;
             world.offers.extend(offer.filter(|offer| is_alive((id, offer.life))).map(|offer| (id, offer)));
         }
-        for group in world.catalog.seats() {
+        for group in world.catalog.groups() {
             let record: Record = store.get(&Record::key(group)).await?.unwrap_or_default();
             let holder = match record.owner {
                 _ if record.mark == Mark::Released => None,
@@ -215,7 +221,7 @@ impl World {
         self.holders.get(group).map(|(node, _)| *node)
     }
 
-    /// A seat's record, if its writer still holds the seat.
+    /// A resource group's record, if its writer still holds the resource group.
     pub(crate) fn live(&self, group: &Name) -> Option<&Record> {
         self.records
             .get(group)
@@ -246,13 +252,13 @@ mod tests {
 
     #[test]
     fn unknown_variants_hide_only_themselves() {
-        let door = |kind| serde_json::json!([{ "name": "a", "born": 1, "address": "[::1]:1", "kind": kind }, null]);
+        let listen_address = |kind| serde_json::json!([{ "name": "a", "born": 1, "address": "[::1]:1", "kind": kind }, null]);
         let survey = serde_json::json!({ "units": { "a": "later", "b": "active" }, "criu": { "later": 1 }, "edition": 7 });
-        let means = serde_json::json!({ "allowed": ["root"], "survey": survey, "doors": [door("later"), door("troupe")] });
+        let means = serde_json::json!({ "allowed": ["root"], "survey": survey, "doors": [listen_address("later"), listen_address("troupe")] });
         let Offer { means, .. } =
             serde_json::from_value(serde_json::json!({ "life": 1, "is_closing": false, "means": means })).unwrap();
         assert_eq!(
-            (means.allowed.len(), means.doors.len(), means.survey.units.len(), means.survey.edition),
+            (means.allowed.len(), means.listen_addresses.len(), means.survey.units.len(), means.survey.edition),
             (1, 1, 1, Edition(7))
         );
 

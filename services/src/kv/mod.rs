@@ -1,5 +1,5 @@
-//! The stores of `pulsar kv`, as the sessions on any node reach them. Each partition is a seat, whose owner runs it in its daemon
-//! (`owner`).
+//! The stores of `pulsar kv`, as the sessions on any node reach them. Each partition is a resource group, whose owner runs it in
+//! its daemon (`owner`).
 
 mod command;
 mod owner;
@@ -10,7 +10,7 @@ pub(crate) mod spec;
 pub(crate) use owner::{load, own};
 
 use crate::groups::catalog::{Edition, Service};
-use crate::{Door, Name, Services};
+use crate::{ListenAddress, Name, Services};
 use kv::{Ending, Owners, Reply, Request, Session, Settings};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ impl Service {
 /// One session's way to a store.
 struct Gateway<'a> {
     services: &'a Services,
-    door: &'a Door,
+    listen_address: &'a ListenAddress,
     /// With the catalog from which they stem.
     settings: Mutex<(Edition, Arc<Settings>)>,
     /// Its part of the shared memory.
@@ -44,7 +44,7 @@ impl Owners for Gateway<'_> {
     fn settings(&self) -> Arc<Settings> {
         let (world, mut known) = (self.services.world.borrow(), self.settings.lock());
         if let Some(catalog) = world.as_ref().map(|world| &world.catalog).filter(|catalog| catalog.edition != known.0)
-            && let Some(settings) = catalog.behind(self.door).and_then(Service::settings)
+            && let Some(settings) = catalog.behind(self.listen_address).and_then(Service::settings)
         {
             *known = (catalog.edition, Arc::new(settings));
         }
@@ -56,9 +56,9 @@ impl Owners for Gateway<'_> {
     }
 
     async fn call(&self, partition: u16, request: Request) -> Option<Vec<Reply>> {
-        let (group, body): (Name, _) = (self.door.name.part(partition), postcard::to_stdvec(&request).ok()?);
+        let (group, body): (Name, _) = (self.listen_address.name.part(partition), postcard::to_stdvec(&request).ok()?);
         drop(request);
-        postcard::from_bytes(&self.services.calls.call(&group, self.door.born, body.into(), PATIENCE).await?).ok()
+        postcard::from_bytes(&self.services.calls.call(&group, self.listen_address.born, body.into(), PATIENCE).await?).ok()
     }
 
     fn can_hold(&self, bytes: usize) -> bool {
@@ -81,15 +81,16 @@ impl Services {
     /// Serves a client of a store, until its connection must end or `pause` has returned.
     pub async fn serve_store(
         &self,
-        door: &Door,
+        listen_address: &ListenAddress,
         session: &mut Session,
         stream: (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
         pause: impl Future<Output = ()>,
     ) -> Ending {
         let world = self.world.borrow().clone();
-        let settings = world.and_then(|world| Some((world.catalog.edition, Arc::new(world.catalog.behind(door)?.settings()?))));
+        let settings =
+            world.and_then(|world| Some((world.catalog.edition, Arc::new(world.catalog.behind(listen_address)?.settings()?))));
         let Some(settings) = settings else { return Ending::Closed };
-        let gateway = Gateway { services: self, door, settings: settings.into(), shared_bytes: AtomicUsize::new(0) };
+        let gateway = Gateway { services: self, listen_address, settings: settings.into(), shared_bytes: AtomicUsize::new(0) };
         session.serve(stream, &gateway, pause).await
     }
 }

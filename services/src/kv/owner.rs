@@ -1,22 +1,23 @@
-//! One term of a partition on its owner. Each turn carries out the calls that have arrived, logs their effects as one record, and
-//! then answers them.
+//! One term of a partition on its owner. Each batch carries out the calls that have arrived, logs their effects as one record,
+//! and then answers them.
 //!
 //! Invariants:
-//! - A turn begins while the node has its lease and the seat. So no other owner has changed what the turn's calls read.
-//! - No answer leaves before its turn's record is durable.
-//! - Only a turn that has room in the journal changes the table.
+//! - A batch begins while the node has its lease and the resource group. So no other owner has changed what the batch's calls
+//!   read.
+//! - No answer leaves before its batch's record is durable.
+//! - Only a batch that has space in the journal changes the table.
 
 use super::report::Usage;
-use crate::calls::{Incoming, Memory, ROOM_AGAIN, Recall, Ticket};
+use crate::calls::{Incoming, Memory, Recall, SPACE_AGAIN, Ticket};
+use crate::groups::builtin::{BuiltinTerm, Figures};
 use crate::groups::catalog::Service;
-use crate::groups::resident::{Figures, Residence};
 use crate::journal::{Files, Journal, Reader, Volume, Writer};
 use crate::spec::StoreSpec;
 use crate::store::Store;
 use bytes::Bytes;
 use cluster::NodeId;
 use kv::script::Interpreter;
-use kv::{Effect, Key, Millis, Partition, Request, Room, Share, Snapshot, Work};
+use kv::{Effect, Key, LogSpace, Millis, Partition, Request, Share, Snapshot, Work};
 use node::failure::{Context, Outcome};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
@@ -25,18 +26,18 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// The longest pause between two turns.
+/// The longest pause between two batches.
 const TICK: Duration = Duration::from_millis(500);
-/// A turn begins no further call after this time, this number of calls, or calls and answers of this size.
-const TURN: (Duration, usize, usize) = (Duration::from_millis(20), 1024, 4 << 20);
+/// A batch begins no further call after this time, this number of calls, or calls and answers of this size.
+const BATCH: (Duration, usize, usize) = (Duration::from_millis(20), 1024, 4 << 20);
 /// After a flush for at least this many calls, the owner waits this long for their clients' next ones. Busy clients would otherwise
 /// form two groups, and each would wait for the other one's flush too.
 const GATHER: (usize, Duration) = (8, Duration::from_millis(1));
-/// The room in the journal that only removals may use.
+/// The space in the journal that only removals may use.
 const SPARE_BYTES: u64 = 2 << 20;
-/// The room in the volume that is not in use. So a store whose log has filled the pool can still shorten it after `FLUSHALL`.
+/// The space in the volume that is not in use. So a store whose log has filled the pool can still shorten it after `FLUSHALL`.
 const NEXT_BYTES: u64 = 512 << 10;
-/// The room that a record needs beside twice the size of its calls.
+/// The space that a record needs beside twice the size of its calls.
 const SLACK_BYTES: u64 = 64 << 10;
 /// The pause before the owner asks a full pool again.
 const RETRY: Duration = Duration::from_secs(2);
@@ -83,13 +84,13 @@ pub(crate) async fn load(reader: &mut Reader<'_>, service: &Service) -> Outcome<
     Ok((partition, memory))
 }
 
-/// The work beside the turns.
-enum Chore {
+/// The work beside the batches.
+enum BackgroundJob {
     /// Write this state into the next volume.
     Compact(Volume, Snapshot, Memory),
     /// Empty the volume that is not in use.
     Free(Volume),
-    /// Reserve room in that volume, which is empty.
+    /// Reserve space in that volume, which is empty.
     Reserve(Volume),
 }
 
@@ -108,7 +109,7 @@ struct Waiter {
 }
 
 struct Owner<'a> {
-    home: &'a Residence<'a>,
+    home: &'a BuiltinTerm<'a>,
     partition: Partition,
     memory: Memory,
     journal: Journal<'a>,
@@ -122,22 +123,21 @@ struct Owner<'a> {
     upkeep: Upkeep,
     /// The moment of the last compaction that has failed, and the size of its data.
     failure: Option<(Instant, u64)>,
-    chores: mpsc::UnboundedSender<Chore>,
+    jobs: mpsc::UnboundedSender<BackgroundJob>,
     /// While the pool is full, the moment at which the owner asks it again.
     full_until: Option<Instant>,
 }
 
 /// Runs a partition until its journal fails.
-pub(crate) async fn own(home: &Residence<'_>) -> Outcome<Infallible> {
+pub(crate) async fn own(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
     let services = home.services;
     let mut inbox = services.calls.open(&home.service.name, home.term);
     let (store, key) = (Store::wait_for(&services.node, &home.service).await?, home.service.data_key());
     let mut reader = Files::open(&store, &key).await?.read().await?;
     let (partition, memory) = load(&mut reader, &home.service).await?;
     let journal = reader.into_journal(home.is_held, home.seed()).await?;
-    let ((chores, mut todo), (done, mut results), writer) =
-        (mpsc::unbounded_channel(), mpsc::unbounded_channel(), journal.writer);
-    let _ = chores.send(Chore::Reserve(journal.draft()));
+    let ((jobs, mut todo), (done, mut results), writer) = (mpsc::unbounded_channel(), mpsc::unbounded_channel(), journal.writer);
+    let _ = jobs.send(BackgroundJob::Reserve(journal.draft()));
     let mut owner = Owner {
         home,
         clock: (partition.now(), Instant::now()),
@@ -150,51 +150,51 @@ pub(crate) async fn own(home: &Residence<'_>) -> Outcome<Infallible> {
         waiters: Vec::new(),
         upkeep: Upkeep::Freeing,
         failure: None,
-        chores,
+        jobs,
         full_until: None,
     };
-    let turns = async {
+    let batches = async {
         loop {
-            let flushed = owner.turn().await?;
+            let flushed = owner.run_batch().await?;
             if flushed >= GATHER.0 {
                 owner.gather(&mut inbox, flushed).await;
             }
-            let pause = if owner.deferred.is_empty() { TICK } else { ROOM_AGAIN };
+            let pause = if owner.deferred.is_empty() { TICK } else { SPACE_AGAIN };
             let next = owner.waiters.iter().map(|waiter| waiter.until).fold(Instant::now() + pause, Instant::min);
             let mut calls = Vec::new();
             tokio::select! {
                 biased;
                 Some(result) = results.recv() => owner.end_chore(result).await?,
                 () = tokio::task::yield_now(), if !owner.backlog.is_empty() => {}
-                _ = inbox.recv_many(&mut calls, TURN.1), if owner.backlog.is_empty() => owner.backlog.extend(calls),
+                _ = inbox.recv_many(&mut calls, BATCH.1), if owner.backlog.is_empty() => owner.backlog.extend(calls),
                 () = sleep_until(next) => {}
             }
         }
     };
     let beside = async {
-        while let Some(chore) = todo.recv().await {
-            let _ = done.send(Box::pin(do_chore(writer, chore)).await);
+        while let Some(job) = todo.recv().await {
+            let _ = done.send(Box::pin(do_chore(writer, job)).await);
         }
         std::future::pending().await
     };
     tokio::select! {
         biased;
-        ended = turns => ended,
+        ended = batches => ended,
         ended = beside => ended,
     }
 }
 
-async fn do_chore(writer: Writer<'_>, chore: Chore) -> Outcome<Volume> {
-    let (mut volume, snapshot, memory) = match chore {
-        Chore::Free(mut volume) | Chore::Reserve(mut volume) => {
-            if matches!(chore, Chore::Free(_)) {
+async fn do_chore(writer: Writer<'_>, job: BackgroundJob) -> Outcome<Volume> {
+    let (mut volume, snapshot, memory) = match job {
+        BackgroundJob::Free(mut volume) | BackgroundJob::Reserve(mut volume) => {
+            if matches!(job, BackgroundJob::Free(_)) {
                 writer.free(volume).await?;
             }
-            // The store also works without that room.
+            // The store also works without that space.
             let _ = writer.reserve(&mut volume, NEXT_BYTES).await;
             return Ok(volume);
         }
-        Chore::Compact(volume, snapshot, memory) => (volume, snapshot, memory),
+        BackgroundJob::Compact(volume, snapshot, memory) => (volume, snapshot, memory),
     };
     let (mut record, mut effects) = (Vec::new(), snapshot.effects().peekable());
     Entry::Memory(memory).put(&mut record);
@@ -202,7 +202,7 @@ async fn do_chore(writer: Writer<'_>, chore: Chore) -> Outcome<Volume> {
         Entry::Effect(effect).put(&mut record);
         if record.len() >= SNAPSHOT_RECORD_BYTES || effects.peek().is_none() {
             writer.add(&mut volume, &record).await?;
-            // The records of the turns must not queue behind much.
+            // The records of the batches must not queue behind much.
             writer.flush(&volume).await?;
             record.clear();
         }
@@ -213,7 +213,7 @@ async fn do_chore(writer: Writer<'_>, chore: Chore) -> Outcome<Volume> {
 impl Owner<'_> {
     /// Waits briefly for this many calls beyond those that have arrived.
     async fn gather(&mut self, inbox: &mut mpsc::UnboundedReceiver<Incoming>, count: usize) {
-        let (wanted, until) = ((self.backlog.len() + inbox.len() + count).min(TURN.1), Instant::now() + GATHER.1);
+        let (wanted, until) = ((self.backlog.len() + inbox.len() + count).min(BATCH.1), Instant::now() + GATHER.1);
         while self.backlog.len() < wanted
             && let Ok(Some(call)) = timeout_at(until, inbox.recv()).await
         {
@@ -222,14 +222,14 @@ impl Owner<'_> {
     }
 
     /// Returns the number of calls that have waited for a flush.
-    async fn turn(&mut self) -> Outcome<usize> {
+    async fn run_batch(&mut self) -> Outcome<usize> {
         let calls = &self.home.services.calls;
         for (_, deferred) in self.deferred.iter_mut().filter(|(node, _)| calls.has_space(**node)) {
             std::mem::take(deferred).into_values().rev().for_each(|call| self.backlog.push_front(call));
         }
         self.deferred.retain(|_, deferred| !deferred.is_empty());
         let sizes = self.backlog.iter().scan(0, |sum, call| Some(std::mem::replace(sum, *sum + call.body.len())));
-        let count = sizes.take_while(|before| *before < TURN.2).count();
+        let count = sizes.take_while(|before| *before < BATCH.2).count();
         self.make_space(self.backlog.iter().take(count).map(|call| call.body.len() as u64).sum()).await;
         self.home.until_sure().await?;
         let (began, mut answers, mut record, mut bytes) = (Instant::now(), Vec::new(), Vec::new(), 0);
@@ -246,7 +246,7 @@ impl Owner<'_> {
                 bytes += answer.len();
                 answers.push((call, answer));
             }
-            if bytes >= TURN.2 || began.elapsed() >= TURN.0 {
+            if bytes >= BATCH.2 || began.elapsed() >= BATCH.0 {
                 break;
             }
         }
@@ -260,7 +260,8 @@ impl Owner<'_> {
         answers.into_iter().for_each(|(call, answer)| self.home.services.calls.answer(&call, answer));
         self.wake_waiters();
         self.begin_compaction();
-        let (keys, bytes, has_space) = (self.partition.keys(), self.partition.bytes(), self.partition.free_space == Room::Plenty);
+        let (keys, bytes, has_space) =
+            (self.partition.keys(), self.partition.bytes(), self.partition.free_space == LogSpace::Plenty);
         self.home.report(Figures::Store(Usage { keys, bytes, is_full: bytes >= self.partition.bytes_max, has_space }));
         Ok(flushed)
     }
@@ -272,9 +273,9 @@ impl Owner<'_> {
             self.full_until = self.journal.reserve(needed + SPARE_BYTES).await.err().map(|_| Instant::now() + RETRY);
         }
         self.partition.free_space = match self.full_until {
-            None => Room::Plenty,
-            Some(_) if self.journal.free_space() >= needed => Room::Little,
-            Some(_) => Room::None,
+            None => LogSpace::Plenty,
+            Some(_) if self.journal.free_space() >= needed => LogSpace::Little,
+            Some(_) => LogSpace::None,
         };
     }
 
@@ -283,7 +284,7 @@ impl Owner<'_> {
         self.partition.take_effects().into_iter().map(|effect| Entry::Effect(effect).put(record)).count() > 0
     }
 
-    /// Returns the call with its answer, unless it gets none in this turn.
+    /// Returns the call with its answer, unless it gets none in this batch.
     async fn perform(&mut self, call: Incoming, record: &mut Vec<u8>) -> Option<(Incoming, Bytes)> {
         let request: Request = match self.memory.recall(call.ticket) {
             Recall::New => postcard::from_bytes(&call.body).ok()?,
@@ -300,7 +301,7 @@ impl Owner<'_> {
         }
         if self.log_effects(record) {
             // On a full pool, a large answer does not fit. A successor then closes the client's connection instead.
-            let fits = self.partition.free_space == Room::Plenty
+            let fits = self.partition.free_space == LogSpace::Plenty
                 || (record.len() + answer.len()) as u64 + SLACK_BYTES <= self.journal.free_space();
             Entry::Answer(call.ticket, if fits { answer.clone() } else { NO_REPLIES }).put(record);
         }
@@ -323,12 +324,12 @@ impl Owner<'_> {
     fn begin_compaction(&mut self) {
         // The last snapshot tells the size of the data, unless its keys have gone since.
         let is_due = |data: u64| self.journal.bytes() > 2 * self.journal.base_bytes().min(data + GARBAGE_BYTES) + GARBAGE_BYTES;
-        // The sum of the remembered answers takes time, so the turns rarely compute it.
+        // The sum of the remembered answers takes time, so the batches rarely compute it.
         let is_due = is_due(self.partition.bytes()) && is_due(self.partition.bytes() + self.memory.bytes());
         let has_hope = self.failure.is_none_or(|(at, data)| at.elapsed() >= COMPACT_AGAIN || self.partition.bytes() < data / 2);
         if is_due && has_hope && matches!(self.upkeep, Upkeep::Idle) {
             self.upkeep = Upkeep::Compacting(self.partition.bytes(), Vec::new());
-            let _ = self.chores.send(Chore::Compact(self.journal.draft(), self.partition.snapshot(), self.memory.clone()));
+            let _ = self.jobs.send(BackgroundJob::Compact(self.journal.draft(), self.partition.snapshot(), self.memory.clone()));
         }
     }
 
@@ -351,7 +352,7 @@ impl Owner<'_> {
                 self.failure = Some((Instant::now(), data));
             }
         }
-        let _ = self.chores.send(Chore::Free(self.journal.draft()));
+        let _ = self.jobs.send(BackgroundJob::Free(self.journal.draft()));
         Ok(())
     }
 }

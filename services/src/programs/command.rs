@@ -127,7 +127,7 @@ impl Services {
                 catalog.maintained.remove(group);
                 return Ok(());
             }
-            if let Some(kept) = world.catalog.group(group).find(|service| service.has_cell()) {
+            if let Some(kept) = world.catalog.services_in(group).find(|service| service.has_shim()) {
                 return Err(Failure::new(format!(
                     "{} returns to its checkpoints, which would undo a repair; stop it instead",
                     kept.title()

@@ -14,7 +14,8 @@ use std::time::Duration;
 /// The pause between two requests for new lines.
 const FOLLOW: Duration = Duration::from_millis(300);
 
-/// The first words of the line with which a keeper marks each start in a service's log. Old logs have them, so they never change.
+/// The first words of the line with which a supervisor marks each start in a service's log. Old logs have them, so they never
+/// change.
 pub(super) fn start_note(name: &Name) -> String {
     format!("starting {name} on ")
 }

@@ -3,7 +3,7 @@
 //! Invariant: the clients take at most a third of the daemon's descriptors.
 
 use crate::spec::Kind;
-use crate::{Door, Services};
+use crate::{ListenAddress, Services};
 use cluster::watch;
 use kv::{Ending, Session};
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -38,7 +38,7 @@ const INDEX: &str = "doors-1";
 type Named = Vec<(String, OwnedFd)>;
 
 /// A listener, or a connection with its encoded session.
-type Socket = (Door, Option<Vec<u8>>, OwnedFd);
+type Socket = (ListenAddress, Option<Vec<u8>>, OwnedFd);
 
 struct Shared {
     is_paused: watch::Sender<bool>,
@@ -63,8 +63,8 @@ impl Counted {
     }
 
     /// Offers a socket to the next daemon. Returns if the restart has failed.
-    async fn park(&self, door: &Door, session: Option<Vec<u8>>, socket: impl AsFd) {
-        self.0.parked.lock().extend(socket.as_fd().try_clone_to_owned().map(|fd| (door.clone(), session, fd)));
+    async fn park(&self, listen_address: &ListenAddress, session: Option<Vec<u8>>, socket: impl AsFd) {
+        self.0.parked.lock().extend(socket.as_fd().try_clone_to_owned().map(|fd| (listen_address.clone(), session, fd)));
         let _ = self.0.is_paused.subscribe().wait_for(|is_paused| !is_paused).await;
     }
 }
@@ -75,11 +75,11 @@ impl Drop for Counted {
     }
 }
 
-/// The task that serves a door, and a second descriptor of its listener.
+/// The task that serves a listen address, and a second descriptor of its listener.
 struct Open(AbortHandle, OwnedFd);
 
 impl Open {
-    /// Frees the port at once. The task ends only later, and another door may want the port now.
+    /// Frees the port at once. The task ends only later, and another listen address may want the port now.
     fn close(&self) {
         self.0.abort();
         let _ = socket2::SockRef::from(&self.1).shutdown(Shutdown::Both);
@@ -89,7 +89,7 @@ impl Open {
 /// The listeners of a daemon.
 pub struct Listeners {
     shared: Arc<Shared>,
-    open: Mutex<BTreeMap<Door, Open>>,
+    open: Mutex<BTreeMap<ListenAddress, Open>>,
     inherited: Mutex<Vec<Socket>>,
 }
 
@@ -110,16 +110,17 @@ impl Listeners {
         Listeners { shared, open: Mutex::default(), inherited: Mutex::default() }
     }
 
-    /// Keeps the sockets of the previous daemon, until this one knows its doors.
+    /// Keeps the sockets of the previous daemon, until this one knows its listen addresses.
     pub fn inherit(&self, fds: Named) {
         let mut fds = BTreeMap::from_iter(fds);
         let mut read = || {
             let (mut file, mut bytes) = (File::from(fds.remove(INDEX)?), Vec::new());
             file.rewind().and_then(|()| file.read_to_end(&mut bytes)).ok()?;
-            postcard::from_bytes::<Vec<(Door, Option<Vec<u8>>)>>(&bytes).ok()
+            postcard::from_bytes::<Vec<(ListenAddress, Option<Vec<u8>>)>>(&bytes).ok()
         };
         let all = read().unwrap_or_default().into_iter().enumerate();
-        let with_fd = |(number, (door, session))| Some((door, session, fds.remove(&format!("{INDEX}-{number}"))?));
+        let with_fd =
+            |(number, (listen_address, session))| Some((listen_address, session, fds.remove(&format!("{INDEX}-{number}"))?));
         *self.inherited.lock() = all.filter_map(with_fd).collect();
     }
 
@@ -141,7 +142,7 @@ impl Listeners {
         }
         sockets.sort_by_key(|(_, session, _)| session.is_some());
         sockets.truncate(PASSED_MAX);
-        let index = Vec::from_iter(sockets.iter().map(|(door, session, _)| (door, session)));
+        let index = Vec::from_iter(sockets.iter().map(|(listen_address, session, _)| (listen_address, session)));
         let mut file = File::from(memfd_create(INDEX, MFdFlags::MFD_CLOEXEC)?);
         file.write_all(&postcard::to_stdvec(&index).map_err(io::Error::other)?)?;
         let fds = sockets.into_iter().enumerate().map(|(number, (.., fd))| (format!("{INDEX}-{number}"), fd));
@@ -149,43 +150,50 @@ impl Listeners {
     }
 
     /// See [`crate::Machine::listen`].
-    pub(super) fn listen(&self, doors: &[Door], services: &Arc<Services>) -> Vec<Option<String>> {
+    pub(super) fn listen(&self, listen_addresses: &[ListenAddress], services: &Arc<Services>) -> Vec<Option<String>> {
         let (mut open, mut inherited) = (self.open.lock(), std::mem::take(&mut *self.inherited.lock()));
-        let is_wanted = |door: &Door| doors.iter().any(|own| own == door || over_ipv6(own).as_ref() == Some(door));
-        open.iter().filter(|(door, _)| !is_wanted(door)).for_each(|(_, door)| door.close());
-        open.retain(|door, _| is_wanted(door));
-        let mut ensure = |door: &Door| {
-            if !open.contains_key(door) {
+        let is_wanted = |listen_address: &ListenAddress| {
+            listen_addresses.iter().any(|own| own == listen_address || over_ipv6(own).as_ref() == Some(listen_address))
+        };
+        open.iter()
+            .filter(|(listen_address, _)| !is_wanted(listen_address))
+            .for_each(|(_, listen_address)| listen_address.close());
+        open.retain(|listen_address, _| is_wanted(listen_address));
+        let mut ensure = |listen_address: &ListenAddress| {
+            if !open.contains_key(listen_address) {
                 let (mut listener, mut clients) = (None, Vec::new());
-                for (_, session, fd) in inherited.extract_if(.., |(own, ..)| own == door) {
+                for (_, session, fd) in inherited.extract_if(.., |(own, ..)| own == listen_address) {
                     match session {
                         None => listener = TcpListener::from_std(fd.into()).ok(),
                         Some(bytes) => clients.extend(TcpStream::from_std(fd.into()).ok().zip(postcard::from_bytes(&bytes).ok())),
                     }
                 }
-                let listener = listener.map_or_else(|| bind(door), Ok)?;
+                let listener = listener.map_or_else(|| bind(listen_address), Ok)?;
                 let second = listener.as_fd().try_clone_to_owned()?;
-                let task = accept(Counted::new(&self.shared), Arc::downgrade(services), door.clone(), listener, clients);
-                open.insert(door.clone(), Open(tokio::spawn(task).abort_handle(), second));
+                let task =
+                    accept(Counted::new(&self.shared), Arc::downgrade(services), listen_address.clone(), listener, clients);
+                open.insert(listen_address.clone(), Open(tokio::spawn(task).abort_handle(), second));
             }
             io::Result::Ok(())
         };
         // A machine may have no IPv6.
-        let both = |door: &Door| ensure(door).map(|()| drop(over_ipv6(door).as_ref().map(&mut ensure)));
-        doors.iter().map(both).map(|opened| opened.err().map(|error| error.to_string())).collect()
+        let both = |listen_address: &ListenAddress| {
+            ensure(listen_address).map(|()| drop(over_ipv6(listen_address).as_ref().map(&mut ensure)))
+        };
+        listen_addresses.iter().map(both).map(|opened| opened.err().map(|error| error.to_string())).collect()
     }
 }
 
 /// The second address of `localhost`. Some clients try no other.
-fn over_ipv6(door: &Door) -> Option<Door> {
-    (door.address.ip() == Ipv4Addr::LOCALHOST)
-        .then(|| Door { address: (Ipv6Addr::LOCALHOST, door.address.port()).into(), ..door.clone() })
+fn over_ipv6(listen_address: &ListenAddress) -> Option<ListenAddress> {
+    (listen_address.address.ip() == Ipv4Addr::LOCALHOST)
+        .then(|| ListenAddress { address: (Ipv6Addr::LOCALHOST, listen_address.address.port()).into(), ..listen_address.clone() })
 }
 
-fn bind(door: &Door) -> io::Result<TcpListener> {
-    let socket = if door.address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+fn bind(listen_address: &ListenAddress) -> io::Result<TcpListener> {
+    let socket = if listen_address.address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
-    socket.bind(door.address)?;
+    socket.bind(listen_address.address)?;
     socket.listen(1024)
 }
 
@@ -196,15 +204,21 @@ fn clients_max() -> u64 {
     (setrlimit(Resource::RLIMIT_NOFILE, wanted, hard).map_or(soft, |()| wanted) / 3).min(CLIENTS_MAX)
 }
 
-/// Serves a door. Its connections end with this task.
-async fn accept(own: Counted, services: Weak<Services>, door: Door, listener: TcpListener, inherited: Vec<(TcpStream, Session)>) {
+/// Serves a listen address. Its connections end with this task.
+async fn accept(
+    own: Counted,
+    services: Weak<Services>,
+    listen_address: ListenAddress,
+    listener: TcpListener,
+    inherited: Vec<(TcpStream, Session)>,
+) {
     let (most, mut clients, shared) = (clients_max(), JoinSet::new(), &own.0);
-    let serve = |(stream, session)| serve(Counted::new(shared), services.clone(), door.clone(), stream, session);
+    let serve = |(stream, session)| serve(Counted::new(shared), services.clone(), listen_address.clone(), stream, session);
     inherited.into_iter().for_each(|client| _ = clients.spawn(serve(client)));
     loop {
         tokio::select! {
             biased;
-            () = own.paused() => own.park(&door, None, &listener).await,
+            () = own.paused() => own.park(&listen_address, None, &listener).await,
             Some(_) = clients.join_next() => {}
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) if shared.sockets.load(Ordering::Relaxed) > most => {
@@ -221,14 +235,20 @@ async fn accept(own: Counted, services: Weak<Services>, door: Door, listener: Tc
     }
 }
 
-async fn serve(own: Counted, services: Weak<Services>, door: Door, mut stream: TcpStream, mut session: Session) {
+async fn serve(
+    own: Counted,
+    services: Weak<Services>,
+    listen_address: ListenAddress,
+    mut stream: TcpStream,
+    mut session: Session,
+) {
     let Some(services) = services.upgrade() else { return };
     loop {
-        let ending = match door.kind {
-            Kind::Troupe => Box::pin(services.serve_troupe(&door, stream.split(), own.paused())).await,
-            _ => services.serve_store(&door, &mut session, stream.split(), own.paused()).await,
+        let ending = match listen_address.kind {
+            Kind::Troupe => Box::pin(services.serve_troupe(&listen_address, stream.split(), own.paused())).await,
+            _ => services.serve_store(&listen_address, &mut session, stream.split(), own.paused()).await,
         };
         let (Ending::Paused, Ok(saved)) = (ending, postcard::to_stdvec(&session)) else { return };
-        own.park(&door, Some(saved), &stream).await;
+        own.park(&listen_address, Some(saved), &stream).await;
     }
 }

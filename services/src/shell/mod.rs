@@ -9,17 +9,17 @@ pub(crate) mod wire;
 
 pub use crate::programs::shell::cgroup::Cgroup;
 pub use crate::programs::shell::guard::{guards, remove_guard};
-pub use crate::programs::shell::traces::Keepers;
+pub use crate::programs::shell::traces::Supervisors;
 pub use crate::programs::shell::unit::{Properties, has_systemd, systemctl};
 pub use crate::troupes::shell::call_from_member;
 pub use listeners::{Listeners, Paused};
 
-use crate::checkpoints::cell::Pipe;
+use crate::checkpoints::shim::Pipe;
 use crate::messages::Directive;
 use crate::programs::shell::guard::Guards;
 use crate::programs::shell::{addresses, cgroup, launch, log, process, program, unit, writers};
 use crate::spec::{Address, ROOT, Spec};
-use crate::{Door, Excerpt, Findings, Guarded, Link, Machine, Means, Name, Part, Rehearsal, Services, Survey};
+use crate::{Excerpt, Findings, Guarded, Link, ListenAddress, Machine, Means, Name, Part, Rehearsal, Services, Survey};
 use cluster::{BoxFuture, Cluster};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -36,19 +36,20 @@ use tokio::process::Command;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-/// The name of a keeper's process. It must not contain "pulsard", or `pkill pulsard` would end the keepers as well.
-pub(crate) const KEEPER: &str = "pulsar-keeper";
+/// The name of a supervisor's process. It must not contain "pulsard", or `pkill pulsard` would end the supervisors as well.
+pub(crate) const SUPERVISOR: &str = "pulsar-keeper";
 /// This path leads to the running program, even if an upgrade has replaced its file.
 pub(crate) const OWN_PROGRAM: &str = "/proc/self/exe";
-/// How long a keeper may take until it listens.
+/// How long a supervisor may take until it listens.
 const START_TIME_MAX: Duration = Duration::from_secs(20);
 /// The pause between two attempts to reach it.
 const POLL: Duration = Duration::from_millis(10);
 
-/// Runs a keeper or another helper, if the first argument of this process names one. systemd cannot give a program another name.
+/// Runs a supervisor or another helper, if the first argument of this process names one. systemd cannot give a program another
+/// name.
 pub fn main_of(args: &[OsString]) -> Option<ExitCode> {
     let ended = match args {
-        [_, role, setup] if role == KEEPER => process::main(setup),
+        [_, role, setup] if role == SUPERVISOR => process::main(setup),
         [_, role] if role == launch::NAME => launch::main(),
         [_, role] if role == launch::INSIDE => launch::inside(),
         [_, role] if role == crate::checkpoints::shell::NAME => crate::checkpoints::shell::main(),
@@ -69,30 +70,31 @@ pub(crate) fn printed_by(tool: &str, output: std::process::Output) -> io::Result
     if output.status.success() { Ok(output.stdout) } else { Err(io::Error::other(format!("{tool} says: {complaint}"))) }
 }
 
-/// A node's settings that concern its keepers.
+/// A node's settings that concern its supervisors.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Site {
     /// The node's name.
     pub node: String,
     /// The node's own address.
     pub address: IpAddr,
-    /// The sockets of the keepers.
-    pub keepers: Keepers,
+    /// The sockets of the supervisors.
+    #[serde(rename = "keepers")]
+    pub supervisors: Supervisors,
     /// The directory for the output of the services.
     pub logs: PathBuf,
-    /// Whether systemd runs the daemon. Each keeper is then a unit too.
+    /// Whether systemd runs the daemon. Each supervisor is then a unit too.
     pub is_unit: bool,
 }
 
-/// The argument of a keeper.
+/// The argument of a supervisor.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Setup {
     #[serde(rename = "seat")]
     pub group: Name,
     pub site: Site,
-    /// The keeper's own unit.
+    /// The supervisor's own unit.
     pub unit: Option<String>,
-    /// The daemon gives up soon after this time since the boot, and starts another keeper.
+    /// The daemon gives up soon after this time since the boot, and starts another supervisor.
     pub(crate) start_by: cluster::Instant,
 }
 
@@ -129,17 +131,19 @@ impl Linux {
     }
 
     async fn launch(&self, group: &Name) -> io::Result<Link> {
-        self.site.keepers.create()?;
-        let unit =
-            self.site.is_unit.then(|| format!("{KEEPER}-{group}-{}.service", wire::boot_time().0 / 1_000_000).replace('@', ":"));
+        self.site.supervisors.create()?;
+        let unit = self
+            .site
+            .is_unit
+            .then(|| format!("{SUPERVISOR}-{group}-{}.service", wire::boot_time().0 / 1_000_000).replace('@', ":"));
         let start_by = wire::boot_time() + START_TIME_MAX * 3 / 4;
         let setup =
             serde_json::to_string(&Setup { group: group.clone(), site: self.site.clone(), unit: unit.clone(), start_by })?;
         let mut command = match &unit {
-            Some(unit) => unit::keeper_command(unit, group, &(self.mounts)().0, &setup),
+            Some(unit) => unit::supervisor_command(unit, group, &(self.mounts)().0, &setup),
             None => {
                 let mut command = Command::new(OWN_PROGRAM);
-                command.arg0(KEEPER).args([KEEPER, &setup]);
+                command.arg0(SUPERVISOR).args([SUPERVISOR, &setup]);
                 command
             }
         };
@@ -157,11 +161,12 @@ impl Linux {
     }
 
     async fn reach(&self, group: &Name) -> io::Result<Link> {
-        let (path, _directory) = self.site.keepers.socket(group)?;
+        let (path, _directory) = self.site.supervisors.socket(group)?;
         let cluster = self.cluster.clone();
-        // Each process adds the pauses of a virtual machine to its own clock. Reading the shared one first can only shorten a permit.
+        // Each process adds the pauses of a virtual machine to its own clock. Reading the shared one first can only shorten a
+        // service lease.
         let translate = move |directive: &mut Directive| {
-            directive.permit.until = wire::boot_time() + directive.permit.until.since(cluster.now());
+            directive.service_lease.until = wire::boot_time() + directive.service_lease.until.since(cluster.now());
         };
         let (directives, reports) = wire::open(UnixStream::connect(path).await?, translate);
         Ok(Link { directives, reports })
@@ -175,9 +180,9 @@ impl Machine for Linux {
     }
 
     fn survey(&self, specs: Vec<Spec>, libraries: BTreeSet<String>) -> BoxFuture<'_, Survey> {
-        let keepers = self.site.keepers.clone();
+        let supervisors = self.site.supervisors.clone();
         Box::pin(async move {
-            spawn_blocking(move || survey::survey(&specs, libraries, || keepers.units())).await.unwrap_or_default()
+            spawn_blocking(move || survey::survey(&specs, libraries, || supervisors.units())).await.unwrap_or_default()
         })
     }
 
@@ -198,8 +203,8 @@ impl Machine for Linux {
     }
 
     fn outsider(&self, unit: Option<String>, dirs: Vec<PathBuf>) -> BoxFuture<'_, Option<String>> {
-        let keepers = self.site.keepers.clone();
-        Box::pin(async move { spawn_blocking(move || writers::outsider(&keepers, unit.as_deref(), &dirs)).await.ok()? })
+        let supervisors = self.site.supervisors.clone();
+        Box::pin(async move { spawn_blocking(move || writers::outsider(&supervisors, unit.as_deref(), &dirs)).await.ok()? })
     }
 
     fn probe(&self, wanted: Vec<Address>) -> BoxFuture<'_, Vec<(IpAddr, String)>> {
@@ -207,8 +212,8 @@ impl Machine for Linux {
         Box::pin(async move { spawn_blocking(move || addresses::probe(&wanted, own)).await.unwrap_or_default() })
     }
 
-    fn listen(&self, doors: &[Door], services: &Arc<Services>) -> Vec<Option<String>> {
-        self.listeners.listen(doors, services)
+    fn listen(&self, listen_addresses: &[ListenAddress], services: &Arc<Services>) -> Vec<Option<String>> {
+        self.listeners.listen(listen_addresses, services)
     }
 
     fn interpreter(&self) -> Box<dyn kv::script::Interpreter> {
@@ -224,7 +229,7 @@ impl Machine for Linux {
     }
 
     fn leftovers(&self) -> Vec<Name> {
-        self.site.keepers.seats()
+        self.site.supervisors.groups()
     }
 
     fn start(&self, group: &Name) -> BoxFuture<'_, Result<Link, String>> {
@@ -245,7 +250,7 @@ impl Machine for Linux {
     }
 
     fn attach(&self, service: &Name) -> BoxFuture<'_, Option<Pipe>> {
-        let socket = self.site.keepers.cell_socket(service);
+        let socket = self.site.supervisors.shim_socket(service);
         Box::pin(async move {
             let (path, _directory) = socket.ok()?;
             UnixStream::connect(path).await.ok().map(wire::pipe)
@@ -253,12 +258,12 @@ impl Machine for Linux {
     }
 
     fn strike(&self, group: &Name) {
-        self.site.keepers.strike(group);
+        self.site.supervisors.strike(group);
     }
 
     fn clear(&self, group: &Name) -> BoxFuture<'_, bool> {
-        let (keepers, group) = (self.site.keepers.clone(), group.clone());
-        Box::pin(async move { spawn_blocking(move || keepers.clear(&group)).await.unwrap_or(false) })
+        let (supervisors, group) = (self.site.supervisors.clone(), group.clone());
+        Box::pin(async move { spawn_blocking(move || supervisors.clear(&group)).await.unwrap_or(false) })
     }
 
     fn log(&self, service: &Name, part: Part) -> BoxFuture<'_, Excerpt> {

@@ -1,8 +1,9 @@
-//! Carries the messages between the daemon and its helpers. A keeper gets lines of JSON, and the others frames with a length.
+//! Carries the messages between the daemon and its helpers. A supervisor gets lines of JSON, and the others frames with a length.
 //!
-//! Invariant: neither a daemon nor a keeper ever waits for the other. Each has a queue, and drops a message that does not fit.
+//! Invariant: neither a daemon nor a supervisor ever waits for the other. Each has a queue, and drops a message that does not
+//! fit.
 
-use crate::checkpoints::cell::Pipe;
+use crate::checkpoints::shim::Pipe;
 use cluster::Instant;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -75,7 +76,7 @@ pub(crate) async fn receive_frame<T: DeserializeOwned>(reader: &mut (impl AsyncR
     postcard::from_bytes(&bytes).map_err(io::Error::other)
 }
 
-/// Turns a cell's socket into two short queues. The socket closes when they are dropped.
+/// Turns a shim's socket into two short queues. The socket closes when they are dropped.
 pub(super) fn pipe(socket: UnixStream) -> Pipe {
     let ((to, mut outgoing), (incoming, from), (reader, mut writer)) = (mpsc::channel(1), mpsc::channel(1), socket.into_split());
     tokio::spawn(async move {

@@ -1,6 +1,6 @@
 //! The options with which an administrator tunes the care of a service: its check, its own commands, and its neighbours.
 //!
-//! Invariant: an option that is not set leaves no key in the stored description, and an older keeper may run such a service.
+//! Invariant: an option that is not set leaves no key in the stored description, and an older supervisor may run such a service.
 
 use super::{Kind, Mistake, Spec, TIME_MAX};
 use crate::Name;
@@ -50,7 +50,7 @@ pub struct Care {
 }
 
 impl Care {
-    /// The key of the first option that is set. Only the last one concerns no keeper.
+    /// The key of the first option that is set. Only the last one concerns no supervisor.
     pub fn first_key(&self) -> Option<&'static str> {
         let keys = [
             ("check_every", self.check_every.is_some()),

@@ -6,7 +6,7 @@ use crate::admin::{Answers, find_as};
 use crate::groups::catalog::{Catalog, Edition, Service};
 use crate::groups::edit::Change;
 use crate::groups::world::World;
-use crate::kind::SeatKind;
+use crate::kind::GroupKind;
 use crate::messages::ServiceState;
 use crate::spec::{Kind, Spec};
 use crate::{Name, Services};
@@ -135,7 +135,7 @@ impl Services {
         let (mut seen, mut advanced, mut told) = (Vec::new(), Instant::now(), Instant::now());
         loop {
             let world = self.look().await?;
-            let Some(leader) = world.catalog.get(name).filter(|own| own.kind() == SeatKind::Leader) else { return Ok(None) };
+            let Some(leader) = world.catalog.get(name).filter(|own| own.kind() == GroupKind::Leader) else { return Ok(None) };
             let is_present = |((standing, _), part): (&(Standing, u64), &Service)| {
                 *standing != Standing::Absent || world.holder(&part.group).is_none()
             };

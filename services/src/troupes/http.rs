@@ -2,7 +2,7 @@
 
 use super::{Call, LINE_BYTES_MAX, PATIENCE, Refusal};
 use crate::http::{self, Head, Response, refuse};
-use crate::{Door, Services};
+use crate::{ListenAddress, Services};
 use bytes::{Buf, BytesMut};
 use kv::{Ending, PasswordHash};
 use std::time::Duration;
@@ -24,7 +24,12 @@ struct Admitted {
     expects_continue: bool,
 }
 
-fn judge(request: &Head<'_>, own: usize, door: &Door, password: Option<&PasswordHash>) -> Result<Admitted, Response> {
+fn judge(
+    request: &Head<'_>,
+    own: usize,
+    listen_address: &ListenAddress,
+    password: Option<&PasswordHash>,
+) -> Result<Admitted, Response> {
     let header = |name: &str| http::values(request, name).next();
     let says = |name, word: &str| header(name).is_some_and(|value| value.eq_ignore_ascii_case(word.as_bytes()));
     let token = header("authorization")
@@ -33,7 +38,8 @@ fn judge(request: &Head<'_>, own: usize, door: &Door, password: Option<&Password
     if header("origin").is_some() {
         return Err(refuse("403 Forbidden", "web pages may not call a troupe"));
     }
-    if password.is_some_and(|hash| token.is_none_or(|(_, token)| *hash != PasswordHash::new(door.name.as_str(), token))) {
+    if password.is_some_and(|hash| token.is_none_or(|(_, token)| *hash != PasswordHash::new(listen_address.name.as_str(), token)))
+    {
         return Err(refuse(
             "401 Unauthorized\r\nWWW-Authenticate: Bearer",
             "send the password as 'Authorization: Bearer PASSWORD'",
@@ -57,7 +63,7 @@ impl Services {
     /// Serves a caller of a troupe, until its connection must end or `pause` has returned between two requests.
     pub async fn serve_troupe(
         &self,
-        door: &Door,
+        listen_address: &ListenAddress,
         (mut reader, mut writer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
         pause: impl Future<Output = ()>,
     ) -> Ending {
@@ -73,7 +79,8 @@ impl Services {
                     }
                 }
             }
-            let Ok(Some(request)) = timeout(TIME_MAX, self.receive(door, &mut input, &mut reader, &mut writer)).await else {
+            let Ok(Some(request)) = timeout(TIME_MAX, self.receive(listen_address, &mut input, &mut reader, &mut writer)).await
+            else {
                 break;
             };
             let ((status, line), keeps_alive) = match request {
@@ -85,7 +92,7 @@ impl Services {
                     };
                     let answer = tokio::select! {
                         biased;
-                        answer = self.call_troupe(&door.name, door.born, &call, PATIENCE) => answer,
+                        answer = self.call_troupe(&listen_address.name, listen_address.born, &call, PATIENCE) => answer,
                         () = has_left => break,
                     };
                     let status = |refusal: &Refusal| match refusal {
@@ -110,14 +117,14 @@ impl Services {
     /// Returns a call, and whether the connection stays. `None` if the connection or the troupe is gone.
     async fn receive(
         &self,
-        door: &Door,
+        listen_address: &ListenAddress,
         input: &mut BytesMut,
         reader: &mut (impl AsyncRead + Unpin),
         writer: &mut (impl AsyncWrite + Unpin),
     ) -> Option<Result<(Call, bool), Response>> {
-        let password = self.world.borrow().as_ref()?.catalog.behind(door)?.spec.password.clone();
+        let password = self.world.borrow().as_ref()?.catalog.behind(listen_address)?.spec.password.clone();
         let head = http::read_head::<HEAD_BYTES_MAX, HEADERS_MAX, _>(reader, input, |head, own| {
-            judge(head, own, door, password.as_ref())
+            judge(head, own, listen_address, password.as_ref())
         });
         let Admitted { lengths: (own, body), id, keeps_alive, expects_continue } = match head.await? {
             Ok(admitted) => admitted,
@@ -144,7 +151,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_post_with_the_password_passes() {
-        let door = Door {
+        let listen_address = ListenAddress {
             name: "t".parse().unwrap(),
             born: Default::default(),
             address: ([127, 0, 0, 1], 1).into(),
@@ -152,8 +159,9 @@ mod tests {
         };
         let password = PasswordHash::new("t", b"p");
         let status = async |text: &str| {
-            let (mut input, judge) =
-                (BytesMut::from(&*format!("{text}\r\n\r\n")), |head: &Head<'_>, own| judge(head, own, &door, Some(&password)));
+            let (mut input, judge) = (BytesMut::from(&*format!("{text}\r\n\r\n")), |head: &Head<'_>, own| {
+                judge(head, own, &listen_address, Some(&password))
+            });
             let admitted = http::read_head::<HEAD_BYTES_MAX, HEADERS_MAX, _>(&mut tokio::io::empty(), &mut input, judge).await;
             admitted.unwrap().map_or_else(|(status, _)| &status[..3], |_| "200")
         };

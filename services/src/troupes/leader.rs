@@ -1,19 +1,19 @@
-//! One term of a troupe's leader. One task takes calls in, one for each member follows the council's plans, one makes the nested
+//! One term of a troupe's leader. One task takes calls in, one for each member follows the voter's plans, one makes the nested
 //! calls, and one looks for old verdicts.
 //!
-//! Invariant: the task that changes the log keeps the [`Book`] until the change is durable. So callers and members hear only of
-//! durable entries.
+//! Invariant: the task that changes the log keeps the [`LeaderState`] until the change is durable. So callers and members hear
+//! only of durable entries.
 
-use super::council::{Council, Image, Plan};
 use super::log::{Entry, Ids, Log};
 use super::member::{Act, Difference, Digest, Index, Nested, NestedAnswer, Order, Report, Trial};
 use super::report::Roster;
 use super::trial::Trials;
+use super::voter::{Image, Plan, ReplyVoter};
 use super::{Answer, Call, Refusal};
 use crate::calls::{Incoming, Memory, Recall};
-use crate::groups::resident::{Figures, Residence};
+use crate::groups::builtin::{BuiltinTerm, Figures};
 use crate::journal::{Files, Journal, Reader};
-use crate::kind::SeatKind;
+use crate::kind::GroupKind;
 use crate::spec::Spec;
 use crate::store::Store;
 use bytes::Bytes;
@@ -46,7 +46,7 @@ const REPEATS: usize = 3;
 const WINDOW: (usize, usize) = (4096, 32 << 20);
 /// The number of repeated calls that may wait for a search of the journal. Further callers try again.
 const SEARCHES_MAX: usize = 64;
-/// The room in the journal that is kept for verdicts.
+/// The space in the journal that is kept for verdicts.
 const SPARE_BYTES: u64 = 4 << 20;
 /// A troupe counts as diverging after this many disagreements within this time.
 const DIVERGING: (usize, Duration) = (3, Duration::from_secs(600));
@@ -55,14 +55,14 @@ const DIVERGING: (usize, Duration) = (3, Duration::from_secs(600));
 type Search = (Incoming, Index);
 
 /// All that the tasks share.
-struct Book<'a> {
-    council: Council,
+struct LeaderState<'a> {
+    voter: ReplyVoter,
     ids: Ids,
     journal: Journal<'a>,
     /// The entries that the journal lacks.
     record: Vec<u8>,
     waiters: BTreeMap<Index, Vec<Incoming>>,
-    /// The calls that have found no room.
+    /// The calls that have found no space.
     refused: Memory,
     /// The times of the last disagreements.
     disagreements: VecDeque<Instant>,
@@ -70,8 +70,8 @@ struct Book<'a> {
 }
 
 struct Leader<'a> {
-    home: &'a Residence<'a>,
-    book: Mutex<Book<'a>>,
+    home: &'a BuiltinTerm<'a>,
+    book: Mutex<LeaderState<'a>>,
     /// Counts the changes of the book.
     changes: watch::Sender<u64>,
     log_files: Files<'a>,
@@ -132,7 +132,7 @@ impl Replay<'_> {
 }
 
 /// Leads a troupe until a journal fails.
-pub(crate) async fn lead(home: &Residence<'_>) -> Outcome<Infallible> {
+pub(crate) async fn lead(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
     let inbox = home.services.calls.open(&home.service.name, home.term);
     let (store, key) = (Store::wait_for(&home.services.node, &home.service).await?, home.service.data_key());
     let image_key = format!("{key}{}", super::IMAGE_SUFFIX);
@@ -153,9 +153,9 @@ pub(crate) async fn lead(home: &Residence<'_>) -> Outcome<Infallible> {
     // This leader only ever replaces the volume, so it needs no end of it.
     let images = reader.into_journal(home.is_held, home.seed()).await?.into();
     let replicas = usize::from(home.service.spec.parts() - 1);
-    let council = Council::new(log, image, replicas);
-    let book = Book {
-        council,
+    let voter = ReplyVoter::new(log, image, replicas);
+    let book = LeaderState {
+        voter,
         ids,
         journal,
         record: Vec::new(),
@@ -180,15 +180,15 @@ pub(crate) async fn lead(home: &Residence<'_>) -> Outcome<Infallible> {
         .await
 }
 
-impl Book<'_> {
+impl LeaderState<'_> {
     fn add(&mut self, entry: Entry) {
         self.record.extend_from_slice(&encode(&entry));
-        self.ids.note(&entry, &self.council.log);
+        self.ids.note(&entry, &self.voter.log);
         if matches!(entry, Entry::Disagreement) {
             self.disagreements.push_front(Instant::now());
             self.disagreements.truncate(DIVERGING.0);
         }
-        self.council.log.apply(entry);
+        self.voter.log.apply(entry);
     }
 }
 
@@ -198,24 +198,24 @@ impl<'a> Leader<'a> {
     }
 
     /// Changes the book, and makes all that follows from that durable.
-    async fn change<T>(&self, change: impl FnOnce(&mut Book<'a>) -> T) -> Outcome<T> {
+    async fn change<T>(&self, change: impl FnOnce(&mut LeaderState<'a>) -> T) -> Outcome<T> {
         let mut book = self.book.lock().await;
         let result = change(&mut book);
         self.settle(&mut book).await.map(|()| result)
     }
 
-    async fn settle(&self, book: &mut Book<'a>) -> Outcome<()> {
-        while let Some(entry) = book.council.next_entry() {
+    async fn settle(&self, book: &mut LeaderState<'a>) -> Outcome<()> {
+        while let Some(entry) = book.voter.next_entry() {
             book.add(entry);
         }
         if !book.record.is_empty() {
             book.journal.append(&std::mem::take(&mut book.record)).await?;
-            while let Some(callers) = book.waiters.first_entry().filter(|first| *first.key() < book.council.log.decided) {
-                let answer = answer_in(&book.council.log, *callers.key());
+            while let Some(callers) = book.waiters.first_entry().filter(|first| *first.key() < book.voter.log.decided) {
+                let answer = answer_in(&book.voter.log, *callers.key());
                 callers.remove().iter().for_each(|caller| self.answer(caller, &answer));
             }
         }
-        for (member, fault) in book.council.news.drain(..) {
+        for (member, fault) in book.voter.news.drain(..) {
             let name = &self.home.service.name;
             let text = format!("member {} of troupe {name} is rebuilt, because its program {fault}", member + 1);
             self.home.services.node.events().add_about(Some(name.to_string()), Kind::MemberReplaced, true, text);
@@ -229,15 +229,15 @@ impl<'a> Leader<'a> {
             let world = self.home.services.world.borrow().clone().unwrap_or_default();
             let roster = self.change(|book| {
                 let own = world.catalog.get(&self.home.service.name).filter(|own| own.born == self.home.service.born);
-                own.iter().for_each(|own| book.council.want(own.edition, &own.spec.command, own.excused == own.edition));
+                own.iter().for_each(|own| book.voter.want(own.edition, &own.spec.command, own.excused == own.edition));
                 for (member, part) in world.catalog.parts(&self.home.service.name).skip(1).enumerate() {
                     if own.is_some() && world.holder(&part.group).is_none() {
-                        book.council.set_present(member, false);
+                        book.voter.set_present(member, false);
                     }
                 }
-                book.council.log.shrink_to(WINDOW.0, WINDOW.1);
+                book.voter.log.shrink_to(WINDOW.0, WINDOW.1);
                 let is_diverging = book.disagreements.get(DIVERGING.0 - 1).is_some_and(|at| at.elapsed() < DIVERGING.1);
-                Roster { is_diverging, log_bytes: book.journal.bytes(), differs: book.trials.differs, ..book.council.roster() }
+                Roster { is_diverging, log_bytes: book.journal.bytes(), differs: book.trials.differs, ..book.voter.roster() }
             });
             self.home.report(Figures::Troupe(roster.await?));
             sleep(TICK).await;
@@ -256,7 +256,7 @@ impl<'a> Leader<'a> {
                 None => inbox.recv().await.ok_or_else(|| Failure::new("another term has begun"))?,
             };
             let (mut book, mut old) = (self.book.lock().await, Vec::new());
-            let (log, lacks_space) = (&book.council.log, |journal: &Journal<'_>| journal.free_space() < SPARE_BYTES);
+            let (log, lacks_space) = (&book.voter.log, |journal: &Journal<'_>| journal.free_space() < SPARE_BYTES);
             let (mut count, mut bytes) = (log.end() - log.decided, log.bytes_from(log.decided));
             if lacks_space(&book.journal) && full_until <= Instant::now() && book.journal.reserve(SPARE_BYTES).await.is_err() {
                 full_until = Instant::now() + SLACK;
@@ -276,23 +276,23 @@ impl<'a> Leader<'a> {
             }
             self.settle(&mut book).await?;
             drop(changes.borrow_and_update());
-            let has_majority = book.council.roster().has_majority;
+            let has_majority = book.voter.roster().has_majority;
             drop(book);
             old.into_iter().for_each(|search| _ = searches.try_send(search));
             if count >= most || bytes >= UNDECIDED.1 {
                 let _ = changes.changed().await;
-                // Callers repeat their calls, and the copies would take the room that all stores of this node share.
+                // Callers repeat their calls, and the copies would take the space that all stores of this node share.
                 while !has_majority && inbox.try_recv().is_ok() {}
             }
         }
     }
 
     /// Logs a new call, or answers a repeated one. Returns the caller if only the journal has its verdict.
-    fn admit(&self, book: &mut Book<'a>, caller: Incoming, has_space: bool) -> Option<Search> {
+    fn admit(&self, book: &mut LeaderState<'a>, caller: Incoming, has_space: bool) -> Option<Search> {
         let mut call: Call = postcard::from_bytes(&caller.body).ok()?;
         let id =
             call.id.get_or_insert_with(|| [b"node ", &encode(&(caller.ticket.caller, caller.ticket.number))[..]].concat().into());
-        let (log, found) = (&book.council.log, book.ids.find(id));
+        let (log, found) = (&book.voter.log, book.ids.find(id));
         let index = found.map_or(log.end(), |(index, _)| index);
         let answer = match found {
             Some((_, known)) if known.line != Digest::of(&call.line) => Err(Refusal::Conflict),
@@ -340,9 +340,9 @@ impl<'a> Leader<'a> {
         loop {
             let _ = changes.changed().await;
             let wanted = {
-                let Book { council, .. } = &*self.book.lock().await;
-                let (index, first) = (council.log.decided, council.log.get(council.log.decided));
-                council
+                let LeaderState { voter, .. } = &*self.book.lock().await;
+                let (index, first) = (voter.log.decided, voter.log.get(voter.log.decided));
+                voter
                     .nested_call()
                     .zip(first)
                     .map(|(nested, first)| (nested.clone(), index, first.nested.len(), first.call.callers.clone()))
@@ -350,7 +350,7 @@ impl<'a> Leader<'a> {
             let Some((nested, index, count, callers)) = wanted else { continue };
             let answer = self.call_other(&nested, (index, count), callers).await;
             self.change(|book| {
-                if book.council.log.decided == index {
+                if book.voter.log.decided == index {
                     book.add(Entry::Nested(nested.digest(), answer));
                 }
             })
@@ -366,7 +366,7 @@ impl<'a> Leader<'a> {
             return Err(format!("troupe {name} waits for this very call"));
         }
         let world = services.world.borrow().clone().unwrap_or_default();
-        let other = world.catalog.get(name).filter(|other| other.kind() == SeatKind::Leader);
+        let other = world.catalog.get(name).filter(|other| other.kind() == GroupKind::Leader);
         let born = other.ok_or_else(|| format!("there is no troupe {name}"))?.born;
         let mut call = Call { callers, ..Call::new(nested.id.as_deref(), &nested.line)? };
         call.id.get_or_insert_with(|| [b"troupe ", &encode(&(&own.name, own.born, place))[..]].concat().into());
@@ -404,12 +404,12 @@ impl<'a> Leader<'a> {
         }
     }
 
-    /// Like `ask`, and tells the council the result.
+    /// Like `ask`, and tells the voter the result.
     async fn order(&self, member: usize, act: Act) -> Outcome<Option<Report>> {
         let report = self.ask(member, act).await;
         self.change(|book| match &report {
-            Some(report) => book.council.hear(member, report.state.clone(), Instant::now()),
-            None => book.council.set_present(member, false),
+            Some(report) => book.voter.hear(member, report.state.clone(), Instant::now()),
+            None => book.voter.set_present(member, false),
         })
         .await?;
         Ok(report)
@@ -418,7 +418,7 @@ impl<'a> Leader<'a> {
     /// Lets a member replay the first calls on a second program, and notes whether the replies fit.
     async fn try_replay(&self, member: usize, calls: Index) -> Outcome<()> {
         let (version, has_image) =
-            self.change(|book| (book.council.log.version.clone(), book.council.usable_image().is_some())).await?;
+            self.change(|book| (book.voter.log.version.clone(), book.voter.usable_image().is_some())).await?;
         let mut replay = Replay { reader: self.log_files.read().await?, log: Log::default() };
         let log = replay.reach(0).await?;
         let trial = Trial { steps: log.steps(0, calls.min(log.decided), version.excused, |_| true), command: version.command };
@@ -439,14 +439,11 @@ impl<'a> Leader<'a> {
         let (mut changes, mut replay, mut look_at) = (self.changes.subscribe(), None::<Replay<'_>>, Instant::now());
         loop {
             let (plan, trial) = {
-                let Book { council, trials, .. } = &mut *self.book.lock().await;
+                let LeaderState { voter, trials, .. } = &mut *self.book.lock().await;
                 drop(changes.borrow_and_update());
-                let plan = council.plan(member, Instant::now());
-                let is_free = matches!(plan, Plan::Rest) && council.can_try(member);
-                (
-                    plan,
-                    is_free.then(|| trials.take_due(council.log.version.edition, council.log.decided, Instant::now())).flatten(),
-                )
+                let plan = voter.plan(member, Instant::now());
+                let is_free = matches!(plan, Plan::Rest) && voter.can_try(member);
+                (plan, is_free.then(|| trials.take_due(voter.log.version.edition, voter.log.decided, Instant::now())).flatten())
             };
             if let Some(calls) = trial {
                 Box::pin(self.try_replay(member, calls)).await?;
@@ -472,7 +469,7 @@ impl<'a> Leader<'a> {
                 Plan::Restore => self.load_image(member).await?,
                 Plan::Save => {
                     let image = self.save_image(member).await?;
-                    self.change(|book| book.council.saved(member, image)).await?;
+                    self.change(|book| book.voter.saved(member, image)).await?;
                     continue;
                 }
                 Plan::Quit => Act::Quit,
@@ -503,9 +500,7 @@ impl<'a> Leader<'a> {
     async fn save_image(&self, member: usize) -> Outcome<Result<Image, String>> {
         let (mut journal, silent) = (self.images.lock().await, || Err("has not answered".to_owned()));
         let (state, size) = match self.order(member, Act::Save).await? {
-            Some(Report { state, image: Ok((size @ 1.., _)) })
-                if self.book.lock().await.council.accepts_image(member, &state) =>
-            {
+            Some(Report { state, image: Ok((size @ 1.., _)) }) if self.book.lock().await.voter.accepts_image(member, &state) => {
                 (state, size)
             }
             Some(Report { image: Err(why), .. }) => return Ok(Err(why)),

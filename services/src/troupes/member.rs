@@ -17,7 +17,7 @@ const PIECE_BYTES: usize = 1 << 20;
 /// The number of those replies.
 const REPLIES_MAX: usize = 256;
 /// A member reports after calls of this length.
-const TURN: Duration = Duration::from_millis(200);
+const BATCH: Duration = Duration::from_millis(200);
 
 /// The number of nested calls in one call.
 const NESTED_MAX: usize = 100;
@@ -55,7 +55,7 @@ impl Nested {
 /// The answer to a nested call. The error is a sentence.
 pub type NestedAnswer = Result<Bytes, String>;
 
-/// The cell tells its program this.
+/// The shim tells its program this.
 pub enum Heard<'a> {
     /// A call.
     Line(&'a [u8]),
@@ -145,7 +145,7 @@ pub(super) enum Act {
     Load(usize, Bytes),
     /// Continue from that image, which has this version and this many calls.
     Restore(Edition, Index),
-    /// End, so that the seat may move.
+    /// End, so that the resource group may move.
     Quit,
 }
 
@@ -321,7 +321,7 @@ impl<P: Program> Member<P> {
         let (Some(known), began) = (self.state.verified.checked_sub(first), self.program.busy()) else { return };
         for (index, step) in (first..).zip(steps).skip(known as usize) {
             let is_next = index == self.state.applied();
-            let is_weary = self.program.busy() - began >= TURN || self.state.is_weary();
+            let is_weary = self.program.busy() - began >= BATCH || self.state.is_weary();
             match (&self.state.health, step.expected) {
                 (Health::Fine, Some(Expected::Void)) if is_next && self.state.waits_for.is_none() => {
                     self.state.verified += 1;

@@ -1,15 +1,14 @@
 //! Troupes: replicas of a program that reads a line, and answers with a line.
 //!
-//! A troupe has one seat for its *leader*, and one for each *member*. The leader logs each call, sends it to the members, and logs
-//! the reply of their majority as the call's *verdict*.
+//! A troupe has one resource group for its *leader*, and one for each *member*. The leader logs each call, sends it to the
+//! members, and logs the reply of their majority as the call's *verdict*.
 //!
-//! - The cores: `log` has the calls and verdicts, `council` counts the replies and plans each member's next step, and [`member`]
+//! - The cores: `log` has the calls and verdicts, `voter` counts the replies and plans each member's next step, and [`member`]
 //!   runs a program for the leader. `trial` says when a member tries a replay.
 //! - `leader` runs the first two in its owner's daemon, and `http` serves the callers on each node.
-//! - `place` keeps the members apart, and `shell` is the cell of a member.
+//! - `place` keeps the members apart, and `shell` is the shim of a member.
 
 mod command;
-mod council;
 mod http;
 mod leader;
 mod log;
@@ -19,12 +18,13 @@ pub(crate) mod report;
 pub(crate) mod shell;
 pub(crate) mod spec;
 mod trial;
+mod voter;
 
 pub(crate) use leader::lead;
 
-use crate::checkpoints::cell::{FromCell, ToCell};
-use crate::checkpoints::companion::Companion;
+use crate::checkpoints::checkpointer::Checkpointer;
 use crate::checkpoints::report::Phase;
+use crate::checkpoints::shim::{FromShim, ToShim};
 use crate::groups::catalog::Edition;
 use crate::{Name, Services, Trial};
 use bytes::Bytes;
@@ -103,18 +103,18 @@ impl Services {
     }
 }
 
-/// Passes the leader's orders on to a member's cell, one at a time.
-pub(crate) async fn relay(companion: Companion) -> Infallible {
-    let services = &companion.services;
-    let (mut inbox, mut order) = (services.calls.open(&companion.service.name, companion.term), None);
+/// Passes the leader's orders on to a member's shim, one at a time.
+pub(crate) async fn relay(checkpointer: Checkpointer) -> Infallible {
+    let services = &checkpointer.services;
+    let (mut inbox, mut order) = (services.calls.open(&checkpointer.service.name, checkpointer.term), None);
     loop {
-        companion.report(|inside| inside.phase = Phase::Unknown);
-        let mut pipe = companion.attach().await;
-        if !matches!(pipe.from.recv().await, Some(FromCell::Hello(born, _)) if born == companion.service.born) {
+        checkpointer.report(|inside| inside.phase = Phase::Unknown);
+        let mut pipe = checkpointer.attach().await;
+        if !matches!(pipe.from.recv().await, Some(FromShim::Hello(born, _)) if born == checkpointer.service.born) {
             tokio::time::sleep(Duration::from_millis(200)).await;
             continue;
         }
-        companion.report(|inside| inside.phase = Phase::Running);
+        checkpointer.report(|inside| inside.phase = Phase::Running);
         loop {
             if order.is_none() {
                 order = tokio::select! {
@@ -125,8 +125,8 @@ pub(crate) async fn relay(companion: Companion) -> Infallible {
             }
             let Some(call) = &order else { break };
             let may_copy = services.criu() == Some(Trial::Passed);
-            let _ = pipe.to.send(ToCell::Order(call.body.clone(), may_copy)).await;
-            let Some(FromCell::Member(report)) = pipe.from.recv().await else { break };
+            let _ = pipe.to.send(ToShim::Order(call.body.clone(), may_copy)).await;
+            let Some(FromShim::Member(report)) = pipe.from.recv().await else { break };
             services.calls.answer(call, report);
             order = None;
         }

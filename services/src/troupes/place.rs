@@ -1,18 +1,18 @@
-//! Keeps the members of a troupe apart, and keeps the seat of a dead node's member for that node.
+//! Keeps the members of a troupe apart, and keeps the resource group of a dead node's member for that node.
 
 use super::spec::TroupeSpec;
 use crate::Name;
 use crate::groups::catalog::{Catalog, Service};
 use crate::groups::handover::Mark;
 use crate::groups::world::World;
-use crate::kind::SeatKind;
+use crate::kind::GroupKind;
 use cluster::NodeId;
 use std::time::Duration;
 
 impl Service {
     /// The description of its troupe, if it is a member.
     fn as_member(&self) -> Option<&TroupeSpec> {
-        self.spec.troupe.as_ref().filter(|_| self.kind() == SeatKind::Member)
+        self.spec.troupe.as_ref().filter(|_| self.kind() == GroupKind::Member)
     }
 
     /// The key of the label in which its node must differ from those of the other members.
@@ -45,7 +45,7 @@ impl World {
         self.catalog.get(group).is_some_and(|own| self.rivals(node, own).any(|other| other.name < own.name))
     }
 
-    /// The node whose death has freed a member's seat, and how long the other nodes leave the seat to it.
+    /// The node whose death has freed a member's resource group, and how long the other nodes leave the resource group to it.
     pub(crate) fn awaited(&self, group: &Name) -> Option<(NodeId, Duration)> {
         let time = self.catalog.get(group)?.as_member()?.replace_after;
         Some((self.records.get(group).filter(|record| record.mark != Mark::Released)?.node()?, time))

@@ -3,7 +3,7 @@
 use crate::Name;
 use crate::groups::catalog::{Edition, Service};
 use crate::groups::world::World;
-use crate::kind::SeatKind;
+use crate::kind::GroupKind;
 use crate::messages::ServiceState;
 use crate::reason::Reason;
 use node::report::size::human;
@@ -76,7 +76,7 @@ impl World {
     /// The members of a troupe, each with the number of its calls.
     fn members<'a>(&'a self, leader: &'a Service) -> impl Iterator<Item = (&'a Service, Standing, u64)> {
         let said = self.roster(leader).map_or(&[][..], |roster| &roster.members);
-        self.catalog.parts(&leader.name).filter(|part| part.kind() == SeatKind::Member).enumerate().map(|(at, part)| {
+        self.catalog.parts(&leader.name).filter(|part| part.kind() == GroupKind::Member).enumerate().map(|(at, part)| {
             let (standing, applied) =
                 said.get(at).copied().filter(|_| self.holder(&part.group).is_some()).unwrap_or((Standing::Absent, 0));
             (part, standing, applied)

@@ -1,14 +1,14 @@
-//! The cell of a troupe's member. The program reads calls from one pipe, and writes replies to another one.
+//! The shim of a troupe's member. The program reads calls from one pipe, and writes replies to another one.
 //!
-//! `pulsar troupe call` finds a socket of the cell in `PULSAR_TROUPE`, and makes its call through that.
+//! `pulsar troupe call` finds a socket of the shim in `PULSAR_TROUPE`, and makes its call through that.
 
 use super::LINE_BYTES_MAX;
 use super::member::{Heard, Member, Nested, NestedAnswer, Program, Said};
-use crate::checkpoints::cell::{FromCell, ToCell};
 use crate::checkpoints::shell::criu::Criu;
 use crate::checkpoints::shell::inspect::{Bounds, is_idle};
 use crate::checkpoints::shell::job::Job;
 use crate::checkpoints::shell::{Address, Daemon, SCRATCH, TICK, criu, furnish, must_end, wait_for};
+use crate::checkpoints::shim::{FromShim, ToShim};
 use crate::programs::shell::launch::{Plan, lend_stderr};
 use crate::programs::shell::log;
 use crate::programs::shell::program::describe;
@@ -35,7 +35,7 @@ const IDLE: (Duration, u32) = (Duration::from_millis(10), 5);
 /// # Errors
 /// The inner error is a sentence.
 pub fn call_from_member(nested: &Nested) -> Option<io::Result<NestedAnswer>> {
-    let call = |mut cell: UnixStream| cell.write_all(&wire::frame(nested)?).and_then(|()| wire::read_frame(&mut cell));
+    let call = |mut shim: UnixStream| shim.write_all(&wire::frame(nested)?).and_then(|()| wire::read_frame(&mut shim));
     Some(UnixStream::connect(std::env::var_os(VARIABLE)?).and_then(call))
 }
 
@@ -81,18 +81,18 @@ pub(crate) fn run(address: &Address, mut plan: Plan) -> io::Result<()> {
     while !must_end() {
         wait_for(daemon.fds().chain([io::stdout().as_fd()]), 10 * TICK);
         if daemon.accept() {
-            daemon.send(&FromCell::Hello(address.born, None));
+            daemon.send(&FromShim::Hello(address.born, None));
         } else if daemon.has_message()
-            && let Some(ToCell::Order(order, may_copy)) = daemon.receive()
+            && let Some(ToShim::Order(order, may_copy)) = daemon.receive()
         {
             let report = member.obey(&order, may_copy).ok_or_else(|| io::Error::other("has failed too often on this node"))?;
-            daemon.send(&FromCell::Member(report));
+            daemon.send(&FromShim::Member(report));
         }
     }
     Ok(())
 }
 
-/// Counts time in slices, so that a freeze of the whole cell does not count.
+/// Counts time in slices, so that a freeze of the whole shim does not count.
 struct Watch {
     last: Instant,
     passed: Duration,

@@ -19,7 +19,7 @@ pub struct TroupeSpec {
     pub spread: Option<String>,
     /// How long each may take for one call.
     pub timeout: Duration,
-    /// How long the seat of a dead node's member waits for that node.
+    /// How long the resource group of a dead node's member waits for that node.
     pub replace_after: Duration,
     /// The size at which its log takes no further call. In the catalog, only a troupe of an older version has none.
     #[serde(default)]

@@ -4,7 +4,6 @@
 
 mod absences;
 mod bay;
-mod cells;
 mod checks;
 mod clocks;
 pub mod concurrent;
@@ -13,7 +12,6 @@ mod disks;
 pub mod driver;
 pub mod exact;
 mod jobs;
-mod keepers;
 pub mod lasting;
 pub mod linear;
 mod machine;
@@ -26,11 +24,13 @@ mod planted;
 pub mod registers;
 pub mod seats;
 mod segments;
+mod shims;
 pub mod snapshots;
 pub mod stack;
 pub mod stores;
 #[cfg(test)]
 mod streams;
+mod supervisors;
 pub mod sweep;
 mod taps;
 mod tenancies;

@@ -1,14 +1,14 @@
 //! Services on simulated nodes, under cuts, freezes, crashes, restarts and wrong clocks, while an administrator changes them.
 //!
 //! The run checks:
-//! - No two keepers have a permit for one seat, or run one program or address (`keepers`).
+//! - No two keepers have a permit for one seat, or run one program or address (`supervisors`).
 //! - After the faults, each service runs exactly once, and `status` on each node names its place.
 //! - The same holds soon after one node has failed for good.
 //! - A restart of each daemon starts no program.
 //! - No write of an ended term appears, and the other programs of its node keep their changes (`terms`).
 
 use super::Planted;
-use super::keepers::{Floor, SimMachine};
+use super::supervisors::{Floor, SimMachine};
 use super::terms::Terms;
 use super::world::World;
 use cluster::Layer;
@@ -252,7 +252,7 @@ impl<'a> Run<'a> {
         self.world.cover("restart with seats");
         self.world.kill(node);
         let saved_locks = if outcome == 1 { Default::default() } else { saved_locks };
-        let has_locks = services::has_seats(&saved_locks);
+        let has_locks = services::has_resource_groups(&saved_locks);
         self.world.nodes[node].saved_locks = saved_locks;
         self.start(node, has_locks).await?;
         if outcome == 2 {

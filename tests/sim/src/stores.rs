@@ -32,9 +32,10 @@ struct Load {
 
 /// Connects to the store on a node. `None` if the node does not listen yet.
 fn connect(node: &node::Node, services: &Arc<Services>) -> Option<Client<DuplexStream>> {
-    let (door, services, (near, far)) = (services.doors().pop()?, services.clone(), tokio::io::duplex(64 << 10));
+    let (listen_address, services, (near, far)) =
+        (services.listen_addresses().pop()?, services.clone(), tokio::io::duplex(64 << 10));
     node.spawn(async move {
-        services.serve_store(&door, &mut Default::default(), tokio::io::split(far), std::future::pending()).await;
+        services.serve_store(&listen_address, &mut Default::default(), tokio::io::split(far), std::future::pending()).await;
     });
     Some(Client::new(near))
 }

@@ -4,8 +4,8 @@
 //! - Each node also overwrites a file outside of any service. That file may go back only after a return without proof.
 
 use super::Planted;
-use super::keepers::Floor;
 use super::snapshots::within;
+use super::supervisors::Floor;
 use super::taps::Taps;
 use super::world::{FS_NAME, World};
 use fs::ops::data::{At, Payload};

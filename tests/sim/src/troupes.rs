@@ -7,8 +7,8 @@
 //! - After the leader's node has failed for good, a caller only waits.
 
 use super::Planted;
-use super::cells::Traits;
 use super::seats::{FAIL_OVER_MAX, RETURN_MAX, Run, apply_all};
+use super::shims::Traits;
 use super::world::World;
 use cluster::testing::Rng;
 use node::report::answer::Answer;

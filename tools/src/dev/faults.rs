@@ -6,7 +6,7 @@ use crate::daemons;
 use daemon::mounts::holder::MountHolders;
 use nix::sys::signal::Signal;
 use node::failure::{EXIT_USAGE, Failure, Outcome, bail};
-use services::shell::Keepers;
+use services::shell::Supervisors;
 use std::time::Duration;
 
 impl Dev {
@@ -97,8 +97,9 @@ impl Dev {
 
     /// Kills the keepers of a node and their programs, and removes their addresses from its network.
     fn kill_services(&self, node: usize) -> Outcome<()> {
-        let (keepers, netns) = (Keepers::beside(&self.settings(node)?.control), self.netns(node));
-        let inside = std::thread::spawn(move || netns.as_deref().map_or(Ok(()), netns::enter).map(|()| _ = keepers.clear_all()));
+        let (supervisors, netns) = (Supervisors::beside(&self.settings(node)?.control), self.netns(node));
+        let inside =
+            std::thread::spawn(move || netns.as_deref().map_or(Ok(()), netns::enter).map(|()| _ = supervisors.clear_all()));
         inside.join().unwrap_or(Ok(()))
     }
 }

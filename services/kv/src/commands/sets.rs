@@ -3,7 +3,7 @@
 use super::Call;
 use crate::reply::{Outcome, Reply, SYNTAX};
 use crate::table::{Effect, Value};
-use crate::{Room, numbers};
+use crate::{LogSpace, numbers};
 use bytes::Bytes;
 use indexmap::IndexSet;
 use std::collections::BTreeMap;
@@ -58,7 +58,7 @@ pub(super) fn pop(call: &mut Call<'_>) -> Outcome {
         _ => return Err(SYNTAX),
     };
     // The log names each member that leaves, so the size of the request does not bound its record.
-    if call.partition.free_space < Room::Plenty {
+    if call.partition.free_space < LogSpace::Plenty {
         return Err(call.partition.refusal());
     }
     let seed = [call.table().version().0, call.now().0].map(u64::to_le_bytes);

@@ -56,7 +56,7 @@ impl Transaction {
         self.is_spoiled |= self.is_open();
     }
 
-    /// Makes room for a command.
+    /// Makes space for a command.
     fn admit(&mut self, route: Route, words: &[Bytes]) -> Outcome<()> {
         if self.bytes + size_of(words) > REQUEST_BYTES_MAX {
             return Err(Reply::error(format!("ERR a transaction may have at most {REQUEST_BYTES_MAX} bytes")));

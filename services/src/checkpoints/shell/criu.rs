@@ -1,6 +1,6 @@
 //! Runs CRIU. Its images lie in memory.
 //!
-//! CRIU calls a hook while the processes stand still. The hook waits for the cell, which so gets a moment of its own.
+//! CRIU calls a hook while the processes stand still. The hook waits for the shim, which so gets a moment of its own.
 
 use super::job::{Job, end_all, open_process, set_next_pid};
 use super::{SCRATCH, TICK, inputs, wait_for};
@@ -67,7 +67,7 @@ impl Criu {
         Ok(Criu { images: dir.join("images"), pipes: [pipe("halted")?, pipe("go")?], dir, keeps_connections })
     }
 
-    /// Frees the memory of the images, and makes room for new ones.
+    /// Frees the memory of the images, and makes space for new ones.
     pub(crate) fn clear(&self) -> io::Result<()> {
         let _ = fs::remove_dir_all(&self.images);
         fs::create_dir(&self.images)

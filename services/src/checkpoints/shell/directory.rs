@@ -57,7 +57,7 @@ pub(super) struct Directory {
     user: User,
 }
 
-/// Gives the cell its own rights back.
+/// Gives the shim its own rights back.
 struct AsUser;
 
 impl Drop for AsUser {

@@ -1,7 +1,7 @@
 //! Holds the packets of a service's addresses in the kernel, with two rules of iptables and their queues.
 //!
-//! The keeper sets the rules before it adds the addresses, and removes them afterwards. Without a cell, the kernel drops the packets.
-//! So no client gets a reset while its connection is between two programs.
+//! The supervisor sets the rules before it adds the addresses, and removes them afterwards. Without a shim, the kernel drops the
+//! packets. So no client gets a reset while its connection is between two programs.
 
 use crate::Name;
 use crate::programs::shell::launch::PATH;

@@ -76,7 +76,7 @@ fn refuse<T>(text: String) -> io::Result<T> {
     Err(io::Error::other(text))
 }
 
-/// All living processes of the cell, each with its name and its parent.
+/// All living processes of the shim, each with its name and its parent.
 fn processes() -> BTreeMap<i32, (String, i32)> {
     let describe = |pid: u32| {
         let stat = Stat::of(pid).filter(|stat| stat.state != 'Z')?;
@@ -85,7 +85,7 @@ fn processes() -> BTreeMap<i32, (String, i32)> {
     procfs::processes().into_iter().flatten().filter_map(describe).collect()
 }
 
-/// Whether only the cell's own process lives.
+/// Whether only the shim's own process lives.
 pub(super) fn is_deserted() -> bool {
     processes().keys().all(|pid| *pid == 1)
 }
@@ -102,7 +102,7 @@ impl Bounds<'_> {
         self.dir.is_some_and(|dir| path.starts_with(dir))
     }
 
-    /// Inspects the process `first` with its children. `criu` is the only other child of the cell.
+    /// Inspects the process `first` with its children. `criu` is the only other child of the shim.
     pub(crate) fn inspect(&self, first: i32, criu: Option<i32>) -> io::Result<Findings> {
         self.walk(first, criu, lock_on)
     }

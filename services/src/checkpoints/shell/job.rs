@@ -1,4 +1,4 @@
-//! The program of a cell, with all its children.
+//! The program of a shim, with all its children.
 
 use super::{command, wait_for};
 use crate::programs::shell::launch::{self, Plan};
@@ -29,7 +29,7 @@ pub(super) fn borrow_fd(pid: i32, fd: RawFd) -> io::Result<OwnedFd> {
     Ok(pidfd_getfd(open_process(pid)?, fd, PidfdGetfdFlags::empty())?)
 }
 
-/// Dropping it kills all processes of the cell, except the cell's own.
+/// Dropping it kills all processes of the shim, except the shim's own.
 pub(crate) struct Job {
     pub pid: i32,
     process: OwnedFd,
@@ -40,7 +40,7 @@ pub(crate) struct Job {
 
 impl Job {
     pub(crate) fn start(plan: &Plan, input: Stdio, output: Stdio) -> io::Result<Job> {
-        // Without this right, the cell only cannot restore.
+        // Without this right, the shim only cannot restore.
         let _ = set_next_pid(FIRST);
         Job::adopt(command(launch::INSIDE, plan)?.stdin(input).stdout(output).spawn()?.id().cast_signed())
     }
@@ -60,7 +60,7 @@ impl Job {
         self.process.as_fd()
     }
 
-    /// The end of the first process. This also buries the orphans, so no other child of the cell may run.
+    /// The end of the first process. This also buries the orphans, so no other child of the shim may run.
     pub(crate) fn status(&mut self) -> Option<ExitStatus> {
         let whom = self.is_second.then(|| Pid::from_raw(self.pid));
         while let Ok(ended @ (WaitStatus::Exited(..) | WaitStatus::Signaled(..))) = waitpid(whom, Some(WaitPidFlag::WNOHANG)) {

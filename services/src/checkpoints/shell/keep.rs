@@ -1,4 +1,4 @@
-//! The cell of a service with `--keep` or `--hold`.
+//! The shim of a service with `--keep` or `--hold`.
 //!
 //! Invariants:
 //! - The program starts only when a checkpoint of its directory is durable. So every later start finds the directory's old state.
@@ -11,7 +11,7 @@ use super::hold::{Queues, Rules};
 use super::inspect::{Bounds, Findings, Lock, fingerprint, is_deserted};
 use super::job::Job;
 use super::{Address, Daemon, TICK, criu, furnish, inputs, must_end, wait_for};
-use crate::checkpoints::cell::{Blob, Commit, FromCell, Opening, Part, Piece, Stage, ToCell};
+use crate::checkpoints::shim::{Blob, Commit, FromShim, Opening, Part, Piece, Stage, ToShim};
 use crate::programs::shell::launch::{Plan, lend_stderr};
 use crate::programs::shell::log;
 use crate::programs::shell::program::describe;
@@ -34,7 +34,7 @@ const BLOCK_BYTES: usize = 4096;
 const READ_BYTES: u64 = 1 << 20;
 /// The size of a part.
 const PART_BYTES: usize = 4 << 20;
-/// The cell keeps this much of the directory's changes in memory. For more, the program waits until the daemon has taken them.
+/// The shim keeps this much of the directory's changes in memory. For more, the program waits until the daemon has taken them.
 const KEPT_BYTES: usize = 256 << 20;
 /// The first checkpoint comes this early, so that an obstacle shows at once.
 const FIRST: Duration = Duration::from_millis(700);
@@ -135,14 +135,14 @@ impl Draft {
         let (mut part, mut bytes) = (Part { opening: self.opening.take(), ..Part::default() }, 0);
         for piece in std::mem::take(&mut self.pieces) {
             if bytes >= PART_BYTES {
-                daemon.send(&FromCell::Part(std::mem::take(&mut part)));
+                daemon.send(&FromShim::Part(std::mem::take(&mut part)));
                 bytes = 0;
             }
             bytes += piece.bytes.len();
             part.pieces.push(piece);
         }
         self.bytes = 0;
-        daemon.send(&FromCell::Part(Part { commit, ..part })).then_some(()).ok_or_else(gone)
+        daemon.send(&FromShim::Part(Part { commit, ..part })).then_some(()).ok_or_else(gone)
     }
 
     fn add_directory(&mut self, dir: &Directory, found: &Findings, daemon: &mut Daemon) -> io::Result<()> {
@@ -172,7 +172,7 @@ impl Draft {
     }
 }
 
-struct Cell<'a> {
+struct Shim<'a> {
     address: &'a Address,
     plan: &'a Plan,
     every: Option<Duration>,
@@ -197,7 +197,7 @@ pub(super) fn run(address: &Address, plan: &Plan, every: Option<Duration>, rules
     let dir = plan.dir.as_ref().map(|dir| Directory::new(dir, &plan.user)).transpose()?;
     let queues = rules.map(Queues::open).transpose().map_err(failed("cannot hold its packets"))?;
     let criu = Criu::new(rules.is_some())?;
-    let mut cell = Cell {
+    let mut shim = Shim {
         address,
         plan,
         every,
@@ -211,36 +211,37 @@ pub(super) fn run(address: &Address, plan: &Plan, every: Option<Duration>, rules
         is_obsolete: false,
         is_asked: false,
     };
-    if let Some(job) = cell.begin(&criu)? {
-        cell.live(&criu, job)?;
+    if let Some(job) = shim.begin(&criu)? {
+        shim.live(&criu, job)?;
     }
-    while cell.stage == Some(Stage::Done) && !must_end() {
-        cell.look_around(TICK, None);
+    while shim.stage == Some(Stage::Done) && !must_end() {
+        shim.look_around(TICK, None);
         // The end of the program is durable, so its last packets may leave.
-        cell.queues.iter_mut().for_each(|queues| queues.admit().into_iter().for_each(|output| queues.release(output)));
+        shim.queues.iter_mut().for_each(|queues| queues.admit().into_iter().for_each(|output| queues.release(output)));
     }
     Ok(())
 }
 
-impl<'a> Cell<'a> {
+impl<'a> Shim<'a> {
     /// Waits for any news, and greets a new daemon.
     fn look_around(&mut self, time: Duration, job: Option<&Job>) {
-        let (keeper, packets) = (io::stdout(), self.queues.as_ref().filter(|_| self.stage > Some(Stage::Unborn)).map(Queues::fd));
-        let keeper = (!must_end()).then(|| keeper.as_fd());
-        wait_for(self.daemon.fds().chain(keeper).chain(packets).chain(job.map(Job::fd)), time);
+        let (supervisor, packets) =
+            (io::stdout(), self.queues.as_ref().filter(|_| self.stage > Some(Stage::Unborn)).map(Queues::fd));
+        let supervisor = (!must_end()).then(|| supervisor.as_fd());
+        wait_for(self.daemon.fds().chain(supervisor).chain(packets).chain(job.map(Job::fd)), time);
         if self.daemon.accept() {
             self.stored = None;
-            self.daemon.send(&FromCell::Hello(self.address.born, self.stage));
+            self.daemon.send(&FromShim::Hello(self.address.born, self.stage));
         } else if self.stage.is_some() && self.daemon.has_message() {
             match self.daemon.receive() {
-                Some(ToCell::Obsolete) => self.is_obsolete = true,
-                Some(ToCell::Checkpoint) => self.is_asked = true,
+                Some(ToShim::Obsolete) => self.is_obsolete = true,
+                Some(ToShim::Checkpoint) => self.is_asked = true,
                 _ => {}
             }
         }
     }
 
-    /// Starts or restores the program. `None` if it is done, or the keeper has asked for the end.
+    /// Starts or restores the program. `None` if it is done, or the supervisor has asked for the end.
     fn begin(&mut self, criu: &Criu) -> io::Result<Option<Job>> {
         while !must_end() {
             self.look_around(TICK, None);
@@ -250,8 +251,8 @@ impl<'a> Cell<'a> {
                 _ => continue,
             };
             match commit {
-                Some(ToCell::Begin(None)) => self.stage = Some(Stage::Unborn),
-                Some(ToCell::Begin(Some(commit))) => match self.restore(criu, &commit) {
+                Some(ToShim::Begin(None)) => self.stage = Some(Stage::Unborn),
+                Some(ToShim::Begin(Some(commit))) => match self.restore(criu, &commit) {
                     Err(error) if error.kind() == io::ErrorKind::NotConnected => {}
                     Err(error) => return Err(io::Error::other(Reason::CannotRestore(error.to_string()).to_string())),
                     Ok(None) if commit.stage == Stage::Unborn => {}
@@ -280,7 +281,7 @@ impl<'a> Cell<'a> {
         let images = manifest.images.iter().map(|(name, size)| create(name).map(|file| (name, (file, *size))));
         let images = images.collect::<io::Result<BTreeMap<_, _>>>()?;
         loop {
-            let Some(ToCell::Part(part)) = self.daemon.receive() else { return Err(gone()) };
+            let Some(ToShim::Part(part)) = self.daemon.receive() else { return Err(gone()) };
             for Piece { blob, offset, bytes } in part.pieces {
                 match (blob, &dir) {
                     (Blob::Image(name), _) => {
@@ -304,11 +305,11 @@ impl<'a> Cell<'a> {
         let job = (commit.stage == Stage::Alive).then(restore).transpose()?;
         job.iter().for_each(|_| eprintln!("pulsar: the program continues from its checkpoint"));
         self.stage = Some(commit.stage);
-        self.daemon.send(&FromCell::Restored(commit.stage));
+        self.daemon.send(&FromShim::Restored(commit.stage));
         Ok(job)
     }
 
-    /// Checkpoints the program until it ends, or the keeper asks for the end.
+    /// Checkpoints the program until it ends, or the supervisor asks for the end.
     fn live(&mut self, criu: &Criu, mut job: Job) -> io::Result<()> {
         // After a restore, the newest checkpoint is as good as a new one.
         let mut has_checkpoint = self.stage.replace(Stage::Alive) == Some(Stage::Alive);
@@ -339,7 +340,7 @@ impl<'a> Cell<'a> {
                     Some(&job),
                 );
                 if let Some(why) = trouble.clone().filter(|_| !was_connected) {
-                    self.daemon.send(&FromCell::Trouble(why));
+                    self.daemon.send(&FromShim::Trouble(why));
                 }
                 continue;
             }
@@ -358,7 +359,7 @@ impl<'a> Cell<'a> {
                     if known.as_ref() != Some(&why) {
                         eprintln!("pulsar: a checkpoint has failed: {why}");
                     }
-                    self.daemon.send(&FromCell::Trouble(why));
+                    self.daemon.send(&FromShim::Trouble(why));
                     let may_pass = known.is_none() && error.kind() != io::ErrorKind::StorageFull;
                     if is_last && *last_chance.get_or_insert(if may_pass { began + GRACE } else { began }) <= began {
                         eprintln!("pulsar: the work since the last good checkpoint is lost");
@@ -433,7 +434,7 @@ impl<'a> Cell<'a> {
         self.queues.iter().for_each(|_| std::thread::sleep(GATHER));
         let (output, began) = (self.queues.as_mut().and_then(Queues::admit), Instant::now());
         let bounds = self.bounds();
-        self.daemon.send(&FromCell::Begun);
+        self.daemon.send(&FromShim::Begun);
         // CRIU's own words seldom name the obstacle.
         let halted = criu.dump(job).map_err(|error| bounds.inspect(job.pid, None).err().unwrap_or(error))?;
         let captured = bounds.inspect(job.pid, Some(halted.pid())).and_then(|found| {
@@ -482,7 +483,7 @@ impl<'a> Cell<'a> {
 
     /// Sends the rest of a checkpoint, and waits until it is durable.
     fn commit(&mut self, mut draft: Draft, stage: Stage, next_in: Option<Duration>) -> io::Result<()> {
-        // Older cells ignore the flag for the last checkpoint.
+        // Older shims ignore the flag for the last checkpoint.
         let manifest = postcard::to_stdvec(&(&draft.manifest, must_end())).map_err(io::Error::other)?.into();
         draft.send(Some(Commit { stage, manifest, libraries: self.libraries.clone(), next_in }), &mut self.daemon)?;
         let answer = loop {
@@ -491,18 +492,18 @@ impl<'a> Cell<'a> {
                 queues.admit();
             }
             match self.daemon.receive() {
-                Some(ToCell::Checkpoint) => {}
+                Some(ToShim::Checkpoint) => {}
                 answer => break answer,
             }
         };
         match answer {
-            Some(ToCell::Stored(Opening::Changes)) => {
+            Some(ToShim::Stored(Opening::Changes)) => {
                 self.stored = Some(Stored { entries: draft.manifest.entries.unwrap_or_default(), sums: draft.sums })
             }
-            Some(ToCell::Stored(Opening::Whole)) => {}
-            Some(ToCell::Refused(why)) => return Err(io::Error::new(io::ErrorKind::StorageFull, why)),
+            Some(ToShim::Stored(Opening::Whole)) => {}
+            Some(ToShim::Refused(why)) => return Err(io::Error::new(io::ErrorKind::StorageFull, why)),
             other => {
-                self.is_obsolete |= matches!(other, Some(ToCell::Obsolete));
+                self.is_obsolete |= matches!(other, Some(ToShim::Obsolete));
                 return Err(gone());
             }
         }

@@ -1,9 +1,10 @@
-//! `pulsar-cell`: the parent of a program that can be checkpointed (see [`crate::checkpoints::cell`]).
+//! `pulsar-cell`: the parent of a program that can be checkpointed (see [`crate::checkpoints::shim`]).
 //!
 //! The first process only makes a namespace of processes, and waits. Its child is process 1 there, and does the work in one thread.
 //! The program's ids begin at 1,000. So CRIU's own processes never take one of them during a restore.
 //!
-//! Standard output is a socket to the keeper. The keeper shuts it down to ask for the end, and reads the cell's last words from it.
+//! Standard output is a socket to the supervisor. The supervisor shuts it down to ask for the end, and reads the shim's last
+//! words from it.
 
 pub(crate) mod criu;
 mod directory;
@@ -18,11 +19,11 @@ pub(crate) use hold::Rules;
 pub(crate) use inspect::fingerprint;
 pub(crate) use trial::verdict as criu_verdict;
 
-use super::cell::{FromCell, ToCell};
+use super::shim::{FromShim, ToShim};
 use crate::Name;
 use crate::groups::catalog::Edition;
 use crate::programs::shell::launch::Plan;
-use crate::shell::{Keepers, OWN_PROGRAM, failed, wire};
+use crate::shell::{OWN_PROGRAM, Supervisors, failed, wire};
 use nix::mount::{MsFlags, mount};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, unshare};
@@ -41,13 +42,13 @@ use std::time::Duration;
 pub(crate) const NAME: &str = "pulsar-cell";
 /// The variable that holds the plan.
 pub(super) const PLAN: &str = "PULSAR_PLAN";
-/// A directory in memory that only this cell sees.
+/// A directory in memory that only this shim sees.
 pub(crate) const SCRATCH: &str = "/run/pulsar-cell";
 /// The longest wait between two looks around.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 const NOTHING: Option<&str> = None;
 
-/// The work of a cell.
+/// The work of a shim.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Role {
     /// It checkpoints its program at this interval, and before each packet that these rules hold.
@@ -58,10 +59,11 @@ pub(crate) enum Role {
     Trial,
 }
 
-/// Where the daemon finds a cell, and the run that the cell belongs to.
+/// Where the daemon finds a shim, and the run that the shim belongs to.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Address {
-    pub keepers: Keepers,
+    #[serde(rename = "keepers")]
+    pub supervisors: Supervisors,
     pub name: Name,
     pub born: Edition,
 }
@@ -86,7 +88,7 @@ pub(crate) fn main() -> io::Result<()> {
         let entered = unshare(CloneFlags::CLONE_NEWPID).map_err(io::Error::from).and_then(|()| command(NAME, &plan)?.status());
         return entered.map(drop).or_else(|error| last_words(&format!("cannot have a namespace of processes: {error}")));
     }
-    let ended = match plan.cell.take() {
+    let ended = match plan.shim.take() {
         Some(Role::Keep(address, every, rules)) => keep::run(&address, &plan, every, rules.as_ref()),
         Some(Role::Member(address)) => crate::troupes::shell::run(&address, plan),
         Some(Role::Trial) | None => trial::run(plan),
@@ -100,7 +102,7 @@ fn close_inherited() -> io::Result<()> {
     Ok(())
 }
 
-/// Tells the keeper why the cell ends, as the end of a sentence about the service.
+/// Tells the supervisor why the shim ends, as the end of a sentence about the service.
 fn last_words(text: &str) -> io::Result<()> {
     io::stdout().write_all(text.as_bytes()).and_then(|()| io::stdout().flush())
 }
@@ -141,12 +143,12 @@ pub(crate) fn wait_for<'a>(fds: impl IntoIterator<Item = BorrowedFd<'a>>, time: 
     poll(&mut fds, PollTimeout::try_from(time).unwrap_or(PollTimeout::MAX)).is_ok_and(|ready| ready > 0)
 }
 
-/// Whether the keeper has asked for the end.
+/// Whether the supervisor has asked for the end.
 pub(crate) fn must_end() -> bool {
     wait_for([io::stdout().as_fd()], Duration::ZERO)
 }
 
-/// The cell's end of the connection to the daemon.
+/// The shim's end of the connection to the daemon.
 pub(crate) struct Daemon {
     listener: UnixListener,
     stream: Option<UnixStream>,
@@ -154,7 +156,7 @@ pub(crate) struct Daemon {
 
 impl Daemon {
     pub(crate) fn listen(address: &Address) -> io::Result<Daemon> {
-        let (path, _directory) = address.keepers.cell_socket(&address.name)?;
+        let (path, _directory) = address.supervisors.shim_socket(&address.name)?;
         let _ = std::fs::remove_file(&path);
         let listener = UnixListener::bind(path).map_err(failed("cannot listen for its daemon"))?;
         listener.set_nonblocking(true)?;
@@ -176,13 +178,13 @@ impl Daemon {
     }
 
     /// Returns false if the connection has ended.
-    pub(crate) fn send(&mut self, message: &FromCell) -> bool {
+    pub(crate) fn send(&mut self, message: &FromShim) -> bool {
         self.stream.take_if(|stream| wire::frame(message).and_then(|frame| stream.write_all(&frame)).is_err());
         self.stream.is_some()
     }
 
     /// `None` if the connection has ended.
-    pub(crate) fn receive(&mut self) -> Option<ToCell> {
+    pub(crate) fn receive(&mut self) -> Option<ToShim> {
         let message = wire::read_frame(self.stream.as_mut()?).ok();
         self.stream.take_if(|_| message.is_none());
         message

@@ -46,7 +46,7 @@ pub(crate) fn verdict() -> Option<Result<(), String>> {
 
 fn try_once() -> io::Result<()> {
     let command_line = ["sleep".into(), TIME_MAX.as_secs().to_string()].into();
-    let plan = Plan { command: command_line, user: ROOT.into(), cell: Some(Role::Trial), ..Plan::default() };
+    let plan = Plan { command: command_line, user: ROOT.into(), shim: Some(Role::Trial), ..Plan::default() };
     let words = command(NAME, &plan)?.env_remove("NOTIFY_SOCKET").stderr(Stdio::null()).output()?.stdout;
     if words == PASSED.as_bytes() { Ok(()) } else { Err(io::Error::other(String::from_utf8_lossy(&words))) }
 }

@@ -1,10 +1,10 @@
-//! Gives the machine the addresses of its services, as long as the keeper has a permit.
+//! Gives the machine the addresses of its services, as long as the supervisor has a service lease.
 //!
-//! Each address has a short lifetime, so the kernel drops it if the keeper stops renewing it. It is also deprecated from the start,
-//! so the machine's connections to other addresses never come from it.
+//! Each address has a short lifetime, so the kernel drops it if the supervisor stops renewing it. It is also deprecated from the
+//! start, so the machine's connections to other addresses never come from it.
 
 use super::announce::{Interface, Probe, announce};
-use super::netlink::{self, Assigned, Card};
+use super::netlink::{self, Assigned, NetInterface};
 use crate::reason::Reason;
 use crate::shell::failed;
 use crate::spec::Address;
@@ -47,7 +47,7 @@ impl Placed {
     }
 
     /// Returns the interface as it is now.
-    fn renew(&self) -> io::Result<Card> {
+    fn renew(&self) -> io::Result<NetInterface> {
         let card = netlink::card_named(&self.interface.ifname)?;
         netlink::renew_address(self.ip, card.interface.ifindex, LIFETIME_S).map(|()| card)
     }
@@ -84,7 +84,12 @@ impl Assigned {
 }
 
 /// Chooses the interface for an address: the named one, or the one in its network, or the one with its route, or the node's own.
-fn choose<'a>(cards: &'a [Card], address: &Address, own: IpAddr, route: impl FnOnce() -> Option<String>) -> io::Result<&'a Card> {
+fn choose<'a>(
+    cards: &'a [NetInterface],
+    address: &Address,
+    own: IpAddr,
+    route: impl FnOnce() -> Option<String>,
+) -> io::Result<&'a NetInterface> {
     let fixed =
         || cards.iter().flat_map(|card| card.addresses.iter().map(move |has| (card, has))).filter(|(_, has)| !has.is_floating());
     if let Some((card, _)) = fixed().find(|(_, has)| has.local == address.ip) {
@@ -152,7 +157,7 @@ pub(crate) fn probe(addresses: &[Address], own: IpAddr) -> Vec<(IpAddr, String)>
     owners
 }
 
-/// The addresses of one keeper.
+/// The addresses of one supervisor.
 pub(super) struct Addresses {
     clock: Arc<BootClock>,
     until: Mutex<Instant>,
@@ -174,8 +179,9 @@ impl Addresses {
         }
     }
 
-    /// Sets the end of the permit. A keeper that wakes from a pause then renews nothing, whichever of its threads runs first.
-    pub(super) fn permit(&self, until: Instant) {
+    /// Sets the end of the service lease. A supervisor that wakes from a pause then renews nothing, whichever of its threads runs
+    /// first.
+    pub(super) fn service_lease(&self, until: Instant) {
         *self.until.lock() = until;
     }
 
@@ -195,8 +201,8 @@ impl Addresses {
     /// Adds, renews, announces and removes addresses, until the machine has those that it should. This blocks.
     pub(super) fn settle(&self) -> io::Result<()> {
         let mut present = self.present.lock();
-        let is_permitted = || self.clock.now() < *self.until.lock();
-        let wanted = if is_permitted() { self.wanted.lock().clone() } else { BTreeSet::new() };
+        let has_service_lease = || self.clock.now() < *self.until.lock();
+        let wanted = if has_service_lease() { self.wanted.lock().clone() } else { BTreeSet::new() };
         present.keys().filter(|placed| !wanted.contains(*placed)).for_each(Placed::remove);
         present.retain(|placed, _| wanted.contains(placed));
         self.misses.lock().retain(|placed, _| wanted.contains(placed));
@@ -207,7 +213,7 @@ impl Addresses {
             let missed = |count: &mut u32| *count = if working.is_some() { 0 } else { *count + 1 };
             self.misses.lock().entry(placed.clone()).and_modify(missed).or_default();
             let renewals = present.entry(placed.clone()).or_default();
-            if (*renewals < FIRST_ANNOUNCEMENTS || renewals.is_multiple_of(ANNOUNCE_EVERY)) && is_permitted() {
+            if (*renewals < FIRST_ANNOUNCEMENTS || renewals.is_multiple_of(ANNOUNCE_EVERY)) && has_service_lease() {
                 // The next announcement follows soon.
                 working.iter().for_each(|card| _ = announce(placed.ip, &card.interface));
             }
@@ -224,12 +230,12 @@ mod tests {
 
     #[test]
     fn addresses_find_their_interface() {
-        let card = |name: &str, local: &str, prefix: u32, lifetime: u32| Card {
+        let card = |name: &str, local: &str, prefix: u32, lifetime: u32| NetInterface {
             interface: Interface::new(1, name.into(), &[]),
             addresses: vec![Assigned { local: local.parse().unwrap(), prefix, lifetime }],
             has_carrier: true,
         };
-        let cards: [Card; 4] = [
+        let cards: [NetInterface; 4] = [
             card("lo", "127.0.0.1", 8, 99),
             card("lan", "10.0.0.1", 24, 99),
             card("san", "fd00::1", 64, 99),

@@ -19,7 +19,7 @@ fn text(mac: &[u8]) -> String {
     Vec::from_iter(mac.iter().map(|byte| format!("{byte:02x}"))).join(":")
 }
 
-/// A network interface, as the traces of a keeper store it.
+/// A network interface, as the traces of a supervisor store it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Interface {
     pub ifindex: u32,

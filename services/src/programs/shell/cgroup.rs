@@ -13,9 +13,9 @@ use std::path::{Path, PathBuf};
 pub struct Cgroup(PathBuf);
 
 /// Finds the directory of a group, from its path in the hierarchy.
-fn locate(mounts: &[Mounted], group: &str) -> Option<PathBuf> {
+fn locate(mounts: &[Mounted], cgroup: &str) -> Option<PathBuf> {
     let mut hierarchies = mounts.iter().filter(|mount| mount.fs_type == "cgroup2");
-    hierarchies.find_map(|mount| Some(mount.dir.join(Path::new(group).strip_prefix(&mount.root).ok()?)))
+    hierarchies.find_map(|mount| Some(mount.dir.join(Path::new(cgroup).strip_prefix(&mount.root).ok()?)))
 }
 
 /// Checks that this process can make groups.
@@ -26,8 +26,8 @@ pub(crate) fn check() -> io::Result<()> {
 
 impl Cgroup {
     /// The group with this path in the hierarchy.
-    pub fn at(group: &str) -> io::Result<Cgroup> {
-        locate(&mounts::all()?, group).map(Cgroup).ok_or_else(|| io::Error::other("cgroup2 is not mounted"))
+    pub fn at(cgroup: &str) -> io::Result<Cgroup> {
+        locate(&mounts::all()?, cgroup).map(Cgroup).ok_or_else(|| io::Error::other("cgroup2 is not mounted"))
     }
 
     /// The group of this process.

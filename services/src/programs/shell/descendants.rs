@@ -1,7 +1,8 @@
 //! Finds the processes of a service that have left its control group, as `su` does under logind.
 //!
-//! No parent leads to them: systemd starts a unit's processes and adopts its orphans, and a keeper can die. So each start gets a
-//! timer slack of its own, a little above the kernel's default. Each child inherits that value, also through `su -` and `setsid`.
+//! No parent leads to them: systemd starts a unit's processes and adopts its orphans, and a supervisor can die. So each start
+//! gets a timer slack of its own, a little above the kernel's default. Each child inherits that value, also through `su -` and
+//! `setsid`.
 //!
 //! Invariant: two starts on one machine never have the same value.
 
@@ -22,7 +23,7 @@ use std::os::unix::fs::OpenOptionsExt;
 /// The values lie between 50 and 100 µs. They are odd, because other programs choose round ones.
 const SLACK_MIN_NS: u32 = 50_001;
 const SLACKS: u32 = 25_000;
-/// A keeper locks one byte of this empty file for each value that it uses.
+/// A supervisor locks one byte of this empty file for each value that it uses.
 const LOCKS: &str = "/run/pulsar-slacks.lock";
 
 /// The processes of one start, wherever they are.
@@ -69,8 +70,8 @@ impl Descendants {
         let inside = BTreeSet::from_iter(self.home.processes());
         let others = slacks().filter(move |(pid, slack)| *slack == self.slack_ns && !inside.contains(pid));
         // A process may be newer than that list.
-        let groups = others.filter_map(|(pid, _)| Some((pid, procfs::control_group(pid)?)));
-        groups.filter(|(pid, group)| Cgroup::at(group).is_ok_and(|group| !self.home.contains(&group)) && is_alive(*pid))
+        let cgroups = others.filter_map(|(pid, _)| Some((pid, procfs::control_group(pid)?)));
+        cgroups.filter(|(pid, cgroup)| Cgroup::at(cgroup).is_ok_and(|cgroup| !self.home.contains(&cgroup)) && is_alive(*pid))
     }
 
     /// Describes a process that has left, as a sentence. A command of its unit may use `su`, as long as systemd waits for it.
@@ -80,10 +81,10 @@ impl Descendants {
             return None;
         }
         // Such a command may have ended since the first look.
-        let (pid, group) = self.outside().find(|process| first.contains(process))?;
+        let (pid, cgroup) = self.outside().find(|process| first.contains(process))?;
         let name = String::from_utf8_lossy(&procfs::name(pid).unwrap_or_default()).into_owned();
-        let group = group.rsplit('/').next().unwrap_or_default();
-        Some(format!("{name:?} has moved to {group:?}; change the user with --user, User= or setpriv, and not with su"))
+        let cgroup = cgroup.rsplit('/').next().unwrap_or_default();
+        Some(format!("{name:?} has moved to {cgroup:?}; change the user with --user, User= or setpriv, and not with su"))
     }
 
     /// Sends a signal to the processes outside, if they end with the service. Returns whether there was one.

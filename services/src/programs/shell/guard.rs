@@ -1,7 +1,8 @@
-//! Keeps the units of the services from running without their keeper.
+//! Keeps the units of the services from running without their supervisor.
 //!
-//! Each unit gets a drop-in in `/etc`. It asserts that the keeper's own drop-in in `/run` exists, so systemd refuses any other start,
-//! also at a boot. A unit that runs all the same is killed, because its orderly end would write into the files of the real server.
+//! Each unit gets a drop-in in `/etc`. It asserts that the supervisor's own drop-in in `/run` exists, so systemd refuses any
+//! other start, also at a boot. A unit that runs all the same is killed, because its orderly end would write into the files of
+//! the real server.
 //!
 //! Invariants:
 //! - Only a node that allows root adds a guard or kills a unit.
@@ -42,7 +43,7 @@ fn text(name: &str, unit: &Unit) -> String {
     let why = "Pulsar runs this unit on one node of its cluster. A second instance would damage the shared files.";
     let how = "Use 'pulsar ha' to start, stop and move it. 'pulsar ha remove' and 'pulsar uninstall' delete this file.";
     // systemd may skip the assertion when it restarts a unit by itself.
-    format!("# {name}\n# {why}\n# {how}\n[Unit]\nAssertPathExists={}\n[Service]\nRestart=no\n", unit.keepers_file().display())
+    format!("# {name}\n# {why}\n# {how}\n[Unit]\nAssertPathExists={}\n[Service]\nRestart=no\n", unit.supervisors_file().display())
 }
 
 /// The guards below a root directory: those of the node with this state directory, or else all.
@@ -97,7 +98,7 @@ struct Seen {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Standing {
-    /// Only a keeper may run the unit, also if the guard could not be written.
+    /// Only a supervisor may run the unit, also if the guard could not be written.
     Guarded { is_written: bool },
     /// The node uses the unit for itself.
     Own { runs_since: Option<Instant> },
@@ -109,7 +110,7 @@ enum Standing {
 struct Facts {
     is_selected: bool,
     has_guard: bool,
-    has_keeper: bool,
+    has_supervisor: bool,
     /// Whether it runs, starts or stops.
     is_busy: bool,
     /// Whether one of its processes works in the service's directories.
@@ -127,7 +128,7 @@ impl Facts {
         Facts {
             is_selected: guarded.is_selected,
             has_guard,
-            has_keeper: found.has_keeper() && unit.keepers_file().exists(),
+            has_supervisor: found.has_supervisor() && unit.supervisors_file().exists(),
             is_busy: unit.is_busy(found),
             uses_dirs: !has_guard && uses_dirs(),
             fault: found.fault(),
@@ -135,10 +136,10 @@ impl Facts {
         }
     }
 
-    /// Whether an instance without a keeper would be a second server. The deletion of a guard frees only a node outside `on`.
+    /// Whether an instance without a supervisor would be a second server. The deletion of a guard frees only a node outside `on`.
     fn is_claimed(self) -> bool {
         self.has_guard
-            || self.has_keeper
+            || self.has_supervisor
             || self.uses_dirs
             || self.is_selected && matches!(self.was, Some(Standing::Guarded { .. }))
     }
@@ -198,7 +199,7 @@ impl Guards {
         if last.as_ref().is_some_and(|look| is_current(look) && look.units.iter().all(|seen| self.is_settled(seen))) {
             return;
         }
-        let mut holes = Holes { unfenced: self.site.keepers.escapes(), ..Holes::default() };
+        let mut holes = Holes { unfenced: self.site.supervisors.escapes(), ..Holes::default() };
         let before = last.take().map(|look| look.units).unwrap_or_default();
         let units = if unit::has_systemd() { self.renew(&wanted, &before, &mut holes) } else { Vec::new() };
         (*self.holes.lock(), *last) = (holes, Some(Look { wanted, at: Instant::now(), units }));
@@ -261,7 +262,7 @@ impl Guards {
         reload_if(has_changed);
         // The node's own instance may have started before systemd has read the guard.
         let looks = first_guards.into_iter().filter_map(|guarded| Unit::look(&guarded.unit, guarded.fence).ok());
-        for (unit, _) in looks.filter(|(unit, found)| unit.is_busy(found) && !unit.keepers_file().exists()) {
+        for (unit, _) in looks.filter(|(unit, found)| unit.is_busy(found) && !unit.supervisors_file().exists()) {
             reload_if(remove_guard(&self.path(&unit)).is_ok());
             let standing = Standing::Own { runs_since: Some(Instant::now()) };
             units.iter_mut().filter(|seen| seen.unit == unit).for_each(|seen| seen.standing = standing);

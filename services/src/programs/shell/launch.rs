@@ -1,13 +1,13 @@
 //! `pulsar-launch`: turns its own process into a service's program or check.
 //!
-//! Any step here can wait for a mount, so the keeper takes none of them itself. The keeper puts this process into its control group
-//! first, and then sends the plan on standard input. That is a socket, and carries the reason back if a step fails.
+//! Any step here can wait for a mount, so the supervisor takes none of them itself. The supervisor puts this process into its
+//! control group first, and then sends the plan on standard input. That is a socket, and carries the reason back if a step fails.
 //!
 //! Invariants:
 //! - A reason names no path, because all users can read it in `pulsar status`.
 //! - Another node chooses the place of the mount, and its files. Without consent for root, no step as root depends on either.
 
-use crate::checkpoints::shell as cell;
+use crate::checkpoints::shell as shim;
 use crate::checkpoints::shell::Role;
 use crate::messages::Mount;
 use crate::shell::failed;
@@ -33,7 +33,7 @@ use std::process::{Command, Stdio};
 
 /// The first argument of this program.
 pub(crate) const NAME: &str = "pulsar-launch";
-/// The same in a cell, which has prepared everything except the user.
+/// The same in a shim, which has prepared everything except the user.
 pub(crate) const INSIDE: &str = "pulsar-launch-inside";
 /// The default of the variable `PATH`, as under systemd.
 pub(crate) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -48,9 +48,10 @@ pub(crate) struct Plan {
     pub mount: Option<Mount>,
     #[serde(default)]
     pub more_mounts: Vec<Mount>,
-    /// The role of the cell that runs the program, if it has one.
+    /// The role of the shim that runs the program, if it has one.
     #[serde(default)]
-    pub cell: Option<Role>,
+    #[serde(rename = "cell")]
+    pub shim: Option<Role>,
     /// See `descendants`.
     #[serde(default)]
     pub slack_ns: Option<u32>,
@@ -59,36 +60,36 @@ pub(crate) struct Plan {
 /// Returns only if the program cannot start.
 pub(crate) fn main() -> io::Result<()> {
     // This copy closes when the program begins.
-    let mut keeper = File::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let Err(error) = run(&serde_json::from_reader(BufReader::new(&keeper))?);
-    keeper.write_all(error.to_string().as_bytes())
+    let mut supervisor = File::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let Err(error) = run(&serde_json::from_reader(BufReader::new(&supervisor))?);
+    supervisor.write_all(error.to_string().as_bytes())
 }
 
 /// Returns only if the program cannot start.
 pub(crate) fn inside() -> io::Result<()> {
     setsid()?;
     // After a restore, the program's first parent is CRIU, whose end must not kill it.
-    let plan = cell::plan()?;
+    let plan = shim::plan()?;
     let Err(error) = become_program(&plan, &join_groups(&plan.user)?, Stdio::inherit(), None);
     Err(error)
 }
 
 fn run(plan: &Plan) -> io::Result<Infallible> {
-    // A loss bars the session that it has hit, so each start needs a new one.
+    // A loss blocks the session that it has hit, so each start needs a new one.
     setsid()?;
     // The daemon's privileges under memory pressure must not pass to a service.
     let _ = rustix::process::configure_io_flusher_behavior(false);
     let _ = std::fs::write("/proc/self/oom_score_adj", "0");
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
     plan.slack_ns.iter().try_for_each(|slack| prctl::set_timerslack((*slack).into()))?;
-    // The mount may cover `/etc`. A cell stays root, and looks its user up itself.
-    let user = plan.cell.is_none().then(|| join_groups(&plan.user)).transpose()?;
+    // The mount may cover `/etc`. A shim stays root, and looks its user up itself.
+    let user = plan.shim.is_none().then(|| join_groups(&plan.user)).transpose()?;
     let places = plan.mount.iter().chain(&plan.more_mounts);
     places.clone().try_for_each(|place| require_mounted(&place.here))?;
     let moved = Vec::from_iter(places.filter(|place| place.here != place.expected));
     bind(&moved, user.is_none()).map_err(failed("cannot put the mount in its expected place"))?;
-    let Some(user) = user else { return Err(cell::command(cell::NAME, plan)?.exec()) };
-    // The program must not outlive a keeper that dies together with its daemon.
+    let Some(user) = user else { return Err(shim::command(shim::NAME, plan)?.exec()) };
+    // The program must not outlive a supervisor that dies together with its daemon.
     become_program(plan, &user, Stdio::null(), Some(Signal::SIGKILL))
 }
 

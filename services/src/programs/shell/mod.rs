@@ -1,11 +1,11 @@
-//! The keeper's process on Linux.
+//! The supervisor's process on Linux.
 //!
-//! - `process` is the keeper's main loop, and `program` runs one service in it.
+//! - `process` is the supervisor's main loop, and `program` runs one service in it.
 //! - `cgroup`, `unit` and `addresses` are its means, and `launch` is the last step before a program.
 //! - `rehearse` tries the steps of a start in the daemon, without their effects.
-//! - `descendants` finds the processes that have left their control group, and `guard` lets no unit run without a keeper.
+//! - `descendants` finds the processes that have left their control group, and `guard` lets no unit run without a supervisor.
 //! - `writers` finds the processes that work in a service's directories.
-//! - `traces` finds and removes what a keeper has left, also without a daemon.
+//! - `traces` finds and removes what a supervisor has left, also without a daemon.
 
 pub(crate) mod addresses;
 mod announce;

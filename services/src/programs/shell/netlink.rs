@@ -17,7 +17,7 @@ const SOCK_DESTROY: u16 = 21;
 const SOCKET_ID: usize = 48;
 
 /// An interface with its addresses.
-pub(super) struct Card {
+pub(super) struct NetInterface {
     pub interface: Interface,
     pub addresses: Vec<Assigned>,
     pub has_carrier: bool,
@@ -91,10 +91,10 @@ fn exchange(protocol: i32, kind: u16, flags: i32, body: &[u8], mut take: impl Fn
 }
 
 /// Reads an `ifinfomsg`.
-fn card(message: &[u8]) -> Option<Card> {
+fn card(message: &[u8]) -> Option<NetInterface> {
     let name = find(message, 16, libc::IFLA_IFNAME)?.split(|byte| *byte == 0).next()?;
     let mac = find(message, 16, libc::IFLA_ADDRESS).unwrap_or_default();
-    Some(Card {
+    Some(NetInterface {
         interface: Interface::new(number(message, 4)?, String::from_utf8_lossy(name).into_owned(), mac),
         addresses: Vec::new(),
         has_carrier: number(message, 8)? & libc::IFF_LOWER_UP as u32 != 0,
@@ -110,7 +110,7 @@ fn assigned(message: &[u8]) -> Option<(u32, Assigned)> {
 }
 
 /// All interfaces of this network namespace.
-pub(super) fn cards() -> io::Result<Vec<Card>> {
+pub(super) fn cards() -> io::Result<Vec<NetInterface>> {
     let mut cards = Vec::new();
     exchange(libc::NETLINK_ROUTE, libc::RTM_GETLINK, libc::NLM_F_DUMP, &[0; 16], |message| cards.extend(card(message)))?;
     exchange(libc::NETLINK_ROUTE, libc::RTM_GETADDR, libc::NLM_F_DUMP, &[0; 8], |message| {
@@ -124,7 +124,7 @@ pub(super) fn cards() -> io::Result<Vec<Card>> {
 }
 
 /// One interface, without its addresses. An interface that was made anew has its old name, but another index.
-pub(super) fn card_named(name: &str) -> io::Result<Card> {
+pub(super) fn card_named(name: &str) -> io::Result<NetInterface> {
     let mut value = name.as_bytes().to_vec();
     value.resize(libc::IFNAMSIZ, 0);
     let (body, mut found) = ([vec![0; 16], attribute(libc::IFLA_IFNAME, &value)].concat(), None);

@@ -1,6 +1,6 @@
-//! `pulsar-keeper`: the process that runs the services of one seat. It runs the keeper's core.
+//! `pulsar-keeper`: the process that runs the services of one resource group. It runs the supervisor's core.
 //!
-//! Invariant: the main loop waits for nothing that can hang. So it freezes the programs when their permit ends.
+//! Invariant: the main loop waits for nothing that can hang. So it freezes the programs when their service lease ends.
 
 use super::addresses::Addresses;
 use super::cgroup::Cgroup;
@@ -9,8 +9,8 @@ use super::traces::Traces;
 use super::{addresses, program};
 use crate::Name;
 use crate::messages::{Directive, Report, Term};
-use crate::programs::keeper::{Action, Input, Keeper};
-use crate::shell::{KEEPER, Setup, wire};
+use crate::programs::supervisor::{Action, Input, Supervisor};
+use crate::shell::{SUPERVISOR, Setup, wire};
 use cluster::shell::clock::{BootClock, Clock};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -27,10 +27,10 @@ use tokio::time::sleep;
 
 /// The longest time between two steps of the core.
 const TICK: Duration = Duration::from_millis(100);
-/// The number of ticks for which a keeper that aborts waits for its programs. The next daemon continues that.
+/// The number of ticks for which a supervisor that aborts waits for its programs. The next daemon continues that.
 const ABORT_TICKS: u32 = 100;
 
-/// The parts of the keeper that its services share.
+/// The parts of the supervisor that its services share.
 pub(super) struct Shared {
     pub setup: Setup,
     pub addresses: Addresses,
@@ -48,7 +48,7 @@ impl Shared {
     pub(super) fn trace(&self, change: impl FnOnce(&mut Traces)) -> io::Result<()> {
         let mut traces = self.traces.lock();
         change(&mut traces);
-        self.setup.site.keepers.save(&self.setup.group, &traces)
+        self.setup.site.supervisors.save(&self.setup.group, &traces)
     }
 
     /// Fails if the programs may still run.
@@ -61,14 +61,14 @@ impl Shared {
     }
 
     fn abort(&self) -> io::Result<()> {
-        self.addresses.permit(cluster::Instant(0));
+        self.addresses.service_lease(cluster::Instant(0));
         let traces = self.traces.lock().clone();
         traces.programs().kill();
         traces.strike_outside();
         let _ = self.addresses.settle();
         for _ in 0..ABORT_TICKS {
             if traces.clear_programs() {
-                // Another keeper may start a unit now, and the next daemon must leave that alone.
+                // Another supervisor may start a unit now, and the next daemon must leave that alone.
                 return self
                     .trace(|traces| (traces.units, traces.addresses, traces.rules, traces.descendants) = Default::default());
             }
@@ -80,17 +80,17 @@ impl Shared {
 
 pub(crate) fn main(setup: &OsStr) -> io::Result<()> {
     let setup: Setup = serde_json::from_slice(setup.as_encoded_bytes())?;
-    // A busy systemd can start this keeper beside its successor, whose socket and traces it would replace.
+    // A busy systemd can start this supervisor beside its successor, whose socket and traces it would replace.
     if wire::boot_time() > setup.start_by {
         return Err(io::Error::other("the keeper has started too late, so the daemon starts another one"));
     }
     if setup.unit.is_none() {
-        // The daemon then has no child to wait for, and signals to its process group miss the keeper.
+        // The daemon then has no child to wait for, and signals to its process group miss the supervisor.
         nix::unistd::daemon(false, true)?;
     }
-    nix::sys::prctl::set_name(&CString::new(KEEPER)?)?;
+    nix::sys::prctl::set_name(&CString::new(SUPERVISOR)?)?;
     let traces = Traces::new(Cgroup::own()?.child(&format!("pulsar-{}-{}", setup.group, std::process::id())));
-    setup.site.keepers.save(&setup.group, &traces)?;
+    setup.site.supervisors.save(&setup.group, &traces)?;
     traces.cgroup.child("keeper").add(std::process::id())?;
     traces.programs().create()?;
     let (clock, (inputs, inbox)) = (Arc::new(BootClock::default()), mpsc::unbounded_channel());
@@ -104,7 +104,7 @@ pub(crate) fn main(setup: &OsStr) -> io::Result<()> {
         }
     })?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let core = Keeper::new(clock.now());
+    let core = Supervisor::new(clock.now());
     let ended =
         runtime.block_on(Process { shared: shared.clone(), clock, core, tasks: BTreeMap::new(), term: Term(0) }.run(inbox));
     let aborted = shared.abort();
@@ -115,7 +115,7 @@ pub(crate) fn main(setup: &OsStr) -> io::Result<()> {
 struct Process {
     shared: Arc<Shared>,
     clock: Arc<BootClock>,
-    core: Keeper,
+    core: Supervisor,
     /// The tasks of each service that runs.
     tasks: BTreeMap<Name, mpsc::UnboundedSender<Task>>,
     term: Term,
@@ -124,10 +124,10 @@ struct Process {
 type Connection = (mpsc::Sender<Report>, mpsc::Receiver<Directive>);
 
 impl Process {
-    /// Returns when the keeper must kill whatever is left, and exit.
+    /// Returns when the supervisor must kill whatever is left, and exit.
     async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Input>) -> io::Result<()> {
         let (mut terminate, _hangup) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
-        let (path, _directory) = self.shared.setup.site.keepers.socket(&self.shared.setup.group)?;
+        let (path, _directory) = self.shared.setup.site.supervisors.socket(&self.shared.setup.group)?;
         let _ = std::fs::remove_file(&path);
         let listener = UnixListener::bind(path)?;
         let (mut daemon, mut told) = (None::<Connection>, None);
@@ -154,7 +154,7 @@ impl Process {
                 _ => {}
             }
             let actions = self.core.step(self.clock.now(), input);
-            self.shared.addresses.permit(self.core.until());
+            self.shared.addresses.service_lease(self.core.until());
             if actions.contains(&Action::Abort) || self.core.is_finished() && daemon.is_none() {
                 return Ok(());
             }
@@ -172,9 +172,9 @@ impl Process {
         }
     }
 
-    /// Puts a directive on this process's clock. Reading that clock first can only shorten the permit.
+    /// Puts a directive on this process's clock. Reading that clock first can only shorten the service lease.
     fn translate(&mut self, mut directive: Directive) -> Input {
-        directive.permit.until = self.clock.now() + directive.permit.until.since(wire::boot_time());
+        directive.service_lease.until = self.clock.now() + directive.service_lease.until.since(wire::boot_time());
         self.term = directive.orders.as_ref().map_or(self.term, |orders| orders.term);
         Input::Directive(directive)
     }
@@ -209,7 +209,7 @@ impl Process {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_late_keeper_ends_at_once() {
+    fn a_late_supervisor_ends_at_once() {
         let site = r#"{"node":"n1","address":"127.0.0.1","keepers":"/proc/none","logs":"/proc/none","is_unit":true}"#;
         let setup = format!(r#"{{"seat":"db","site":{site},"unit":"keeper.service","start_by":0}}"#);
         let error = super::main(setup.as_ref()).unwrap_err();

@@ -1,4 +1,4 @@
-//! One start of one service in its keeper: the addresses, the program or the unit, the checks, and the end of all these.
+//! One start of one service in its supervisor: the addresses, the program or the unit, the checks, and the end of all these.
 
 use super::addresses::Placed;
 use super::cgroup::Cgroup;
@@ -8,11 +8,11 @@ use super::process::Shared;
 use super::unit::{Activity, Unit};
 use super::{addresses, launch, log, unit};
 use crate::checkpoints::shell::{Address, Role, Rules};
-use crate::kind::SeatKind;
+use crate::kind::GroupKind;
 use crate::messages::{Edition, Member, Term};
 use crate::programs::fence::WAIVER;
-use crate::programs::keeper::Input;
 use crate::programs::logs::start_note;
+use crate::programs::supervisor::Input;
 use crate::reason::Reason;
 use crate::shell::OWN_PROGRAM;
 use crate::spec::{self, Fence, TIME_MAX};
@@ -97,8 +97,8 @@ struct Program {
     has_passed_check: AtomicBool,
     /// Copies the output of a unit.
     journal: Mutex<Option<Child>>,
-    /// The socket to the program's cell.
-    cell: Mutex<Option<std::os::unix::net::UnixStream>>,
+    /// The socket to the program's shim.
+    shim: Mutex<Option<std::os::unix::net::UnixStream>>,
 }
 
 /// Runs a service until the core ends it.
@@ -107,7 +107,7 @@ pub(super) async fn run(shared: Arc<Shared>, member: Member, term: Term, mut tas
     let own =
         [("PULSAR_SERVICE", name.whole().to_string()), ("PULSAR_NODE", site.node.clone()), ("PULSAR_TERM", term.0.to_string())];
     // The members of a troupe must not be able to tell themselves apart.
-    let own = own.into_iter().take(if SeatKind::of(&name, &member.spec) == SeatKind::Member { 1 } else { usize::MAX });
+    let own = own.into_iter().take(if GroupKind::of(&name, &member.spec) == GroupKind::Member { 1 } else { usize::MAX });
     let program = Arc::new(Program {
         env: own.map(|(key, value)| (key.to_owned(), value)).chain(member.spec.env.clone()).collect(),
         cgroup: shared.programs().child(&format!("service-{name}")),
@@ -117,7 +117,7 @@ pub(super) async fn run(shared: Arc<Shared>, member: Member, term: Term, mut tas
         descendants: Mutex::default(),
         has_passed_check: AtomicBool::new(false),
         journal: Mutex::default(),
-        cell: Mutex::default(),
+        shim: Mutex::default(),
         member,
         shared: shared.clone(),
     });
@@ -201,11 +201,11 @@ impl Program {
 
     fn role(&self) -> Option<Role> {
         let Member { name, spec, born, .. } = &self.member;
-        let address = Address { keepers: self.shared.setup.site.keepers.clone(), name: name.clone(), born: *born };
-        match SeatKind::of(name, spec) {
-            SeatKind::Member => Some(Role::Member(address)),
-            SeatKind::Kept => Some(Role::Keep(address, spec.keep, self.rules())),
-            SeatKind::Program | SeatKind::Partition | SeatKind::Leader => None,
+        let address = Address { supervisors: self.shared.setup.site.supervisors.clone(), name: name.clone(), born: *born };
+        match GroupKind::of(name, spec) {
+            GroupKind::Member => Some(Role::Member(address)),
+            GroupKind::Kept => Some(Role::Keep(address, spec.keep, self.rules())),
+            GroupKind::Program | GroupKind::Partition | GroupKind::Leader => None,
         }
     }
 
@@ -306,7 +306,8 @@ impl Program {
         }
     }
 
-    /// Fails the service if a process has left its control group. A keeper without a permit ends nothing, so this kills at once.
+    /// Fails the service if a process has left its control group. A supervisor without a service lease ends nothing, so this
+    /// kills at once.
     async fn kill_escaped(self: &Arc<Self>) {
         let Some(descendants) = self.descendants().filter(|_| self.member.spec.fence == Fence::Checked) else { return };
         let look = self.blocking(move |this| {
@@ -341,7 +342,7 @@ impl Program {
             return std::future::pending().await;
         }
         if let Some(role) = self.role() {
-            return self.run_cell(role).await;
+            return self.run_shim(role).await;
         }
         let mut child = self.launch(self.member.spec.command.clone(), None, "main", [self.output(), self.output()]).await?;
         *self.main.lock() = child.id();
@@ -352,11 +353,11 @@ impl Program {
         Ok(Reason::Other(describe(status) + if status.success() { ", but must stay in the foreground" } else { "" }))
     }
 
-    /// Returns the cell's last words.
-    async fn run_cell(self: &Arc<Self>, role: Role) -> io::Result<Reason> {
+    /// Returns the shim's last words.
+    async fn run_shim(self: &Arc<Self>, role: Role) -> io::Result<Reason> {
         let (own, theirs) = std::os::unix::net::UnixStream::pair()?;
         own.set_nonblocking(true)?;
-        *self.cell.lock() = Some(own.try_clone()?);
+        *self.shim.lock() = Some(own.try_clone()?);
         let output = [OwnedFd::from(theirs).into(), self.output()];
         let mut child = self.launch(self.member.spec.command.clone(), Some(role), "main", output).await?;
         self.tell_started();
@@ -410,7 +411,7 @@ impl Program {
     async fn launch(
         self: &Arc<Self>,
         command: Vec<String>,
-        cell: Option<Role>,
+        shim: Option<Role>,
         group: &'static str,
         [out, errors]: [Stdio; 2],
     ) -> io::Result<Child> {
@@ -424,7 +425,7 @@ impl Program {
             dir: spec.dir.clone(),
             mount: mount.clone(),
             more_mounts: more_mounts.clone(),
-            cell,
+            shim,
             slack_ns,
         };
         let ((mut socket, theirs), mut refusal) = (UnixStream::pair()?, String::new());
@@ -510,8 +511,8 @@ impl Program {
     }
 
     fn ask_to_end(&self) -> io::Result<()> {
-        if let Some(cell) = &*self.cell.lock() {
-            return cell.shutdown(std::net::Shutdown::Write);
+        if let Some(shim) = &*self.shim.lock() {
+            return shim.shutdown(std::net::Shutdown::Write);
         }
         self.unit().iter().for_each(Unit::stop);
         // A stopped process would not see the request.
@@ -540,8 +541,13 @@ impl Program {
             return false;
         }
         self.cgroup.remove();
-        let _ =
-            self.shared.setup.site.keepers.cell_socket(&self.member.name).map(|(path, _directory)| std::fs::remove_file(path));
+        let _ = self
+            .shared
+            .setup
+            .site
+            .supervisors
+            .shim_socket(&self.member.name)
+            .map(|(path, _directory)| std::fs::remove_file(path));
         if !placed.is_empty() || unit.is_some() || descendants.is_some() {
             self.give_up(&placed);
             self.rules().iter().for_each(Rules::remove);

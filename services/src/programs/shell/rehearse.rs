@@ -1,6 +1,6 @@
 //! Tries the steps of a start without their effects: the addresses, the user, the directory, the programs, and what a unit needs.
 //!
-//! The steps use the keeper's own code. A shell takes the place of the program, so it sees what the program would see.
+//! The steps use the supervisor's own code. A shell takes the place of the program, so it sees what the program would see.
 //!
 //! Invariant: the daemon itself never touches a mount here, because it would wait for itself.
 

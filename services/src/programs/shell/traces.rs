@@ -1,9 +1,9 @@
-//! The file in which a keeper lists all that it has made. With it, any process can end a seat: after the keeper's death, or when
-//! the keeper must not be trusted.
+//! The file in which a supervisor lists all that it has made. With it, any process can end a resource group: after the
+//! supervisor's death, or when the supervisor must not be trusted.
 //!
 //! Invariants:
-//! - The keeper lists a control group, a unit or an address before it uses it.
-//! - A keeper outlives upgrades, so the file only gains fields.
+//! - The supervisor lists a control group, a unit or an address before it uses it.
+//! - A supervisor outlives upgrades, so the file only gains fields.
 
 use super::addresses::{self, Placed};
 use super::cgroup::Cgroup;
@@ -21,7 +21,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The pause between two rounds of [`Keepers::clear_all`], and their number.
+/// The pause between two rounds of [`Supervisors::clear_all`], and their number.
 const ROUNDS: (Duration, u32) = (Duration::from_millis(20), 100);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub(super) struct Traces {
     boot: String,
     /// The network namespace of the addresses.
     network: PathBuf,
-    /// Holds the keeper itself, and its programs.
+    /// Holds the supervisor itself, and its programs.
     pub cgroup: Cgroup,
     pub units: Vec<Unit>,
     pub addresses: Vec<Placed>,
@@ -81,15 +81,15 @@ impl Traces {
     }
 }
 
-/// The directory in which the keepers of one node have their sockets and their traces.
+/// The directory in which the supervisors of one node have their sockets and their traces.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Keepers(PathBuf);
+pub struct Supervisors(PathBuf);
 
-impl Keepers {
-    /// The keepers of the node with this control socket.
-    pub fn beside(control: &Path) -> Keepers {
+impl Supervisors {
+    /// The supervisors of the node with this control socket.
+    pub fn beside(control: &Path) -> Supervisors {
         let directory = control.with_extension("keepers");
-        Keepers(std::path::absolute(&directory).unwrap_or(directory))
+        Supervisors(std::path::absolute(&directory).unwrap_or(directory))
     }
 
     pub(crate) fn create(&self) -> io::Result<()> {
@@ -100,13 +100,13 @@ impl Keepers {
         self.0.join(format!("{group}.{extension}"))
     }
 
-    /// The path of a keeper's socket. It is short enough for a socket address, and valid while the directory is open.
+    /// The path of a supervisor's socket. It is short enough for a socket address, and valid while the directory is open.
     pub(crate) fn socket(&self, group: &Name) -> io::Result<(PathBuf, File)> {
         self.short_path(group, "sock")
     }
 
-    /// The same for the cell of a service.
-    pub(crate) fn cell_socket(&self, service: &Name) -> io::Result<(PathBuf, File)> {
+    /// The same for the shim of a service.
+    pub(crate) fn shim_socket(&self, service: &Name) -> io::Result<(PathBuf, File)> {
         self.short_path(service, "cell")
     }
 
@@ -115,24 +115,24 @@ impl Keepers {
         Ok((format!("/proc/self/fd/{}/{name}.{extension}", directory.as_raw_fd()).into(), directory))
     }
 
-    pub(crate) fn seats(&self) -> Vec<Name> {
+    pub(crate) fn groups(&self) -> Vec<Name> {
         let entries = std::fs::read_dir(&self.0).into_iter().flatten().flatten();
         entries.filter_map(|entry| entry.file_name().to_str()?.strip_suffix(".json")?.to_owned().try_into().ok()).collect()
     }
 
-    /// The units that the keepers run.
+    /// The units that the supervisors run.
     pub(crate) fn units(&self) -> Vec<String> {
-        self.seats().iter().filter_map(|group| self.load(group)).flat_map(|traces| traces.units).map(|unit| unit.name).collect()
+        self.groups().iter().filter_map(|group| self.load(group)).flat_map(|traces| traces.units).map(|unit| unit.name).collect()
     }
 
     /// The services that have a process outside their control group, each with a sentence about it.
     pub(super) fn escapes(&self) -> BTreeMap<Name, String> {
         let mut found = BTreeMap::new();
-        for traces in self.seats().iter().filter_map(|group| self.load(group)) {
-            // The keeper of an earlier version knows no descendants.
-            let groups = traces.programs().children().filter(|_| traces.descendants.is_empty());
-            let left = groups.filter(|group| group.child("main").exists() && group.child("main").is_empty());
-            let names = left.filter_map(|group| Name::try_from(group.name()?.strip_prefix("service-")?.to_owned()).ok());
+        for traces in self.groups().iter().filter_map(|group| self.load(group)) {
+            // The supervisor of an earlier version knows no descendants.
+            let cgroups = traces.programs().children().filter(|_| traces.descendants.is_empty());
+            let left = cgroups.filter(|cgroup| cgroup.child("main").exists() && cgroup.child("main").is_empty());
+            let names = left.filter_map(|cgroup| Name::try_from(cgroup.name()?.strip_prefix("service-")?.to_owned()).ok());
             found.extend(names.map(|name| (name, "its program has left its control group".into())));
             let escape = |own: &Descendants| own.escape(traces.units.iter().find(|unit| unit.cgroup == own.home));
             found.extend(traces.descendants.iter().filter_map(|own| Some((own.service.clone(), escape(own)?))));
@@ -140,14 +140,14 @@ impl Keepers {
         found
     }
 
-    /// Whether the control group with this path belongs to a keeper, or to one of its units. `None` stands for any group.
-    pub fn fence(&self, group: Option<&str>) -> bool {
-        let all = Vec::from_iter(self.seats().iter().filter_map(|group| self.load(group)));
+    /// Whether the control group with this path belongs to a supervisor, or to one of its units. `None` stands for any group.
+    pub fn fence(&self, cgroup: Option<&str>) -> bool {
+        let all = Vec::from_iter(self.groups().iter().filter_map(|group| self.load(group)));
         if all.is_empty() {
             return false;
         }
-        let Some(Ok(group)) = group.map(Cgroup::at) else { return true };
-        all.iter().any(|traces| traces.cgroup.contains(&group) || traces.units.iter().any(|unit| unit.cgroup.contains(&group)))
+        let Some(Ok(cgroup)) = cgroup.map(Cgroup::at) else { return true };
+        all.iter().any(|traces| traces.cgroup.contains(&cgroup) || traces.units.iter().any(|unit| unit.cgroup.contains(&cgroup)))
     }
 
     pub(super) fn save(&self, group: &Name, traces: &Traces) -> io::Result<()> {
@@ -163,10 +163,10 @@ impl Keepers {
             .filter(|traces: &Traces| traces.boot == linux::boot_id())
     }
 
-    /// Kills a keeper together with its programs. It would otherwise start them again.
+    /// Kills a supervisor together with its programs. It would otherwise start them again.
     pub(crate) fn strike(&self, group: &Name) {
         self.load(group).iter().for_each(|traces| traces.cgroup.kill());
-        // The keeper may have listed another unit until then.
+        // The supervisor may have listed another unit until then.
         self.load(group).iter().for_each(|traces| _ = traces.strike_outside());
     }
 
@@ -174,7 +174,7 @@ impl Keepers {
     pub(crate) fn clear(&self, group: &Name) -> bool {
         self.strike(group);
         if let Some(traces) = self.load(group) {
-            // A dying keeper may still add an address.
+            // A dying supervisor may still add an address.
             let is_dead = traces.cgroup.is_empty();
             if !(traces.clear_programs() && is_dead) {
                 return false;
@@ -185,10 +185,10 @@ impl Keepers {
         true
     }
 
-    /// Ends all keepers and their programs, while no daemon runs. Returns false if a process survives.
+    /// Ends all supervisors and their programs, while no daemon runs. Returns false if a process survives.
     pub fn clear_all(&self) -> bool {
         for _ in 0..ROUNDS.1 {
-            if self.seats().iter().filter(|group| !self.clear(group)).count() == 0 {
+            if self.groups().iter().filter(|group| !self.clear(group)).count() == 0 {
                 let _ = std::fs::remove_dir(&self.0);
                 return true;
             }

@@ -1,11 +1,11 @@
-//! Runs services as systemd units, and keepers too.
+//! Runs services as systemd units, and supervisors too.
 //!
 //! Invariant: a unit that must be killed runs none of its commands for a stop. Those could change the files of its successor, such
 //! as a file with a process id. So its control group stays frozen, and whatever systemd starts there is killed too.
 
 use super::cgroup::Cgroup;
 use crate::programs::fence::{WAIVER, container_fault};
-use crate::shell::{KEEPER, failed, printed_by};
+use crate::shell::{SUPERVISOR, failed, printed_by};
 use crate::spec::Fence;
 use crate::{Name, UnitFault};
 use serde::{Deserialize, Serialize};
@@ -18,11 +18,11 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 const RUNTIME_UNITS: &str = "/run/systemd/system";
-/// The file with the settings that a keeper adds to a unit. The unit's guard asserts that it exists.
+/// The file with the settings that a supervisor adds to a unit. The unit's guard asserts that it exists.
 const DROP_IN: &str = "zz-pulsar.conf";
 /// The file that takes a unit's commands for a stop away, and its text.
 const NO_STOP: (&str, &str) = ("zz-pulsar-kill.conf", "[Service]\nRestart=no\nExecStop=\nExecStopPost=\n");
-/// The pause between two blows at a unit that runs without a keeper, and their number.
+/// The pause between two blows at a unit that runs without a supervisor, and their number.
 const BLOWS: (Duration, u32) = (Duration::from_millis(50), 40);
 
 /// Whether systemd runs this machine.
@@ -35,7 +35,7 @@ pub(super) fn no_stop_file(root: &Path, dir: &std::ffi::OsStr) -> PathBuf {
     root.join(RUNTIME_UNITS.trim_start_matches('/')).join(dir).join(NO_STOP.0)
 }
 
-/// Whether the machine shuts down. systemd then stops the units before their keeper.
+/// Whether the machine shuts down. systemd then stops the units before their supervisor.
 pub(crate) fn is_shutting_down() -> bool {
     let output = Command::new("systemctl").arg("is-system-running").stdin(Stdio::null()).output();
     output.is_ok_and(|output| output.stdout == b"stopping\n")
@@ -65,8 +65,8 @@ impl Properties {
         systemctl(&["show", "--property", names, "--", unit]).map(Properties)
     }
 
-    /// Whether a keeper runs the unit. This needs the property `DropInPaths`.
-    pub fn has_keeper(&self) -> bool {
+    /// Whether a supervisor runs the unit. This needs the property `DropInPaths`.
+    pub fn has_supervisor(&self) -> bool {
         self.get("DropInPaths").contains(DROP_IN)
     }
 
@@ -92,7 +92,7 @@ impl Properties {
         format!("{id} has no process of its own{advice}")
     }
 
-    /// Says why no keeper could fence the unit, as far as its file shows that.
+    /// Says why no supervisor could fence the unit, as far as its file shows that.
     pub(super) fn unfenceable(&self) -> Option<String> {
         if self.get("Type") == "oneshot" {
             Some(self.without_process())
@@ -120,7 +120,7 @@ pub(crate) fn faults(units: &[&str]) -> io::Result<Vec<(String, Option<UnitFault
     Ok(text.split("\n\n").map(|part| Properties(part.into())).map(|found| (found.get("Id").into(), found.fault())).collect())
 }
 
-/// The units that no keeper could fence, each with the reason.
+/// The units that no supervisor could fence, each with the reason.
 pub(crate) fn unfenceable(units: Vec<String>) -> BTreeMap<String, String> {
     units.into_iter().filter_map(|unit| Unit::look(&unit, Fence::Checked).ok()?.1.unfenceable().map(|why| (unit, why))).collect()
 }
@@ -135,8 +135,9 @@ fn mount_unit(dir: &str) -> String {
     String::from_iter(dir.trim_matches('/').bytes().enumerate().map(escape)) + ".mount"
 }
 
-/// The command that starts a keeper as a unit. At a shutdown, systemd then stops the keeper before the mounts and the network.
-pub(crate) fn keeper_command(unit: &str, group: &Name, mounts: &[(String, String)], setup: &str) -> tokio::process::Command {
+/// The command that starts a supervisor as a unit. At a shutdown, systemd then stops the supervisor before the mounts and the
+/// network.
+pub(crate) fn supervisor_command(unit: &str, group: &Name, mounts: &[(String, String)], setup: &str) -> tokio::process::Command {
     let mut command = tokio::process::Command::new("systemd-run");
     command.args(["--quiet", "--collect", "--unit", unit, "--description", &format!("Pulsar's keeper of {group}")]);
     let mounts = mounts.iter().map(|(_, dir)| mount_unit(dir)).filter(|unit| unit.len() < 256);
@@ -147,7 +148,7 @@ pub(crate) fn keeper_command(unit: &str, group: &Name, mounts: &[(String, String
         command.args(["--property", &property]);
     }
     // systemd would take a dollar sign for a variable.
-    command.args([&format!("/proc/{}/exe", std::process::id()), KEEPER, &setup.replace('$', "$$")]);
+    command.args([&format!("/proc/{}/exe", std::process::id()), SUPERVISOR, &setup.replace('$', "$$")]);
     command
 }
 
@@ -169,14 +170,14 @@ fn slice_path(slice: &str) -> String {
 }
 
 /// The settings that Pulsar adds to a unit while it runs it.
-fn drop_in(keeper: Option<&str>, env: &BTreeMap<String, String>, slack_ns: Option<u32>) -> String {
+fn drop_in(supervisor: Option<&str>, env: &BTreeMap<String, String>, slack_ns: Option<u32>) -> String {
     let escape = |c: char| match c {
         '%' => "%%".into(),
         _ if c.is_ascii() && !c.is_ascii_alphanumeric() => format!("\\x{:02x}", u32::from(c)),
         _ => c.to_string(),
     };
     let mut text =
-        format!("[Unit]\nStartLimitIntervalSec=0\nAfter={}\n[Service]\nRestart=no\n", keeper.unwrap_or("network.target"));
+        format!("[Unit]\nStartLimitIntervalSec=0\nAfter={}\n[Service]\nRestart=no\n", supervisor.unwrap_or("network.target"));
     text.extend(slack_ns.map(|slack| format!("TimerSlackNSec={slack}\n")));
     for (key, value) in env {
         let _ = writeln!(text, "Environment=\"{key}={}\"", String::from_iter(value.chars().map(escape)));
@@ -236,15 +237,15 @@ impl Unit {
         let _ = std::fs::remove_file(self.file(name)).and_then(|()| std::fs::remove_dir(self.file("")));
     }
 
-    /// The file that exists while a keeper runs the unit.
-    pub(super) fn keepers_file(&self) -> PathBuf {
+    /// The file that exists while a supervisor runs the unit.
+    pub(super) fn supervisors_file(&self) -> PathBuf {
         self.file(DROP_IN)
     }
 
-    /// Whether the unit has processes that no keeper of this machine has started.
+    /// Whether the unit has processes that no supervisor of this machine has started.
     pub(super) fn is_stray(&self) -> bool {
-        // A keeper may start or stop the unit between two looks.
-        (0..2).all(|_| !self.keepers_file().exists() && !self.cgroup.is_empty())
+        // A supervisor may start or stop the unit between two looks.
+        (0..2).all(|_| !self.supervisors_file().exists() && !self.cgroup.is_empty())
     }
 
     /// This needs the properties `ActiveState` and `Job`.
@@ -279,15 +280,20 @@ impl Unit {
         (self.is_checked && matches!(self.activity(), Ok(Activity::Empty))).then(|| format!("{}; {WAIVER}", why()))
     }
 
-    /// Adds Pulsar's settings. `keeper` is the keeper's own unit.
-    pub(super) fn prepare(&self, keeper: Option<&str>, env: &BTreeMap<String, String>, slack_ns: Option<u32>) -> io::Result<()> {
+    /// Adds Pulsar's settings. `supervisor` is the supervisor's own unit.
+    pub(super) fn prepare(
+        &self,
+        supervisor: Option<&str>,
+        env: &BTreeMap<String, String>,
+        slack_ns: Option<u32>,
+    ) -> io::Result<()> {
         self.remove_file(NO_STOP.0);
         // Only a stop could end a unit that remains, and that would run its commands after a kill.
         let ends = if self.is_checked { "RemainAfterExit=no\n" } else { "" };
-        self.write_file(DROP_IN, &(drop_in(keeper, env, slack_ns) + ends))?;
+        self.write_file(DROP_IN, &(drop_in(supervisor, env, slack_ns) + ends))?;
         // systemd forgets a unit that nothing uses, and then needs no reload.
         let loaded = Properties::of(&self.name, "NeedDaemonReload,DropInPaths")?;
-        if loaded.get("NeedDaemonReload") == "yes" || !loaded.has_keeper() {
+        if loaded.get("NeedDaemonReload") == "yes" || !loaded.has_supervisor() {
             systemctl(&["daemon-reload"])?;
         }
         Ok(())
@@ -372,12 +378,12 @@ impl Unit {
         false
     }
 
-    /// Ends a unit that no keeper runs. This blocks.
+    /// Ends a unit that no supervisor runs. This blocks.
     pub(super) fn kill_stray(&self) {
         let _ = self.cgroup.freeze(true);
         let may_stop = self.write_file(NO_STOP.0, NO_STOP.1).is_ok() && systemctl(&["daemon-reload"]).is_ok();
-        // This node's keeper may start the unit as soon as it has ended.
-        for _ in (0..BLOWS.1).take_while(|_| !self.keepers_file().exists()) {
+        // This node's supervisor may start the unit as soon as it has ended.
+        for _ in (0..BLOWS.1).take_while(|_| !self.supervisors_file().exists()) {
             self.strike();
             if self.has_ended() {
                 self.tidy();

@@ -2,7 +2,7 @@
 //!
 //! Invariant: this reads only `/proc`. The daemon must not touch a mount, because it would wait for itself.
 
-use super::traces::Keepers;
+use super::traces::Supervisors;
 use super::unit::Unit;
 use crate::spec::Fence;
 use linux::mounts::{self, Mounted};
@@ -57,16 +57,16 @@ impl Dirs {
     }
 }
 
-/// Names a process that may be a server in these directories, although no keeper fences it. A unit that runs is the server itself.
-/// This blocks.
-pub(crate) fn outsider(keepers: &Keepers, unit: Option<&str>, paths: &[PathBuf]) -> Option<String> {
+/// Names a process that may be a server in these directories, although no supervisor fences it. A unit that runs is the server
+/// itself. This blocks.
+pub(crate) fn outsider(supervisors: &Supervisors, unit: Option<&str>, paths: &[PathBuf]) -> Option<String> {
     if unit.is_some_and(|name| Unit::look(name, Fence::Checked).is_ok_and(|(unit, _)| !unit.cgroup.is_empty())) {
         return None;
     }
     let dirs = Dirs::at(paths);
     // The administrator's shell may stand in the directory. A server has left its parent.
     let is_writer = |pid: &u32| dirs.are_used_by(*pid, procfs::Stat::of(*pid).is_some_and(|stat| stat.parent == 1));
-    let is_outside = |pid: &u32| procfs::control_group(*pid).is_some_and(|group| !keepers.fence(Some(&group)));
+    let is_outside = |pid: &u32| procfs::control_group(*pid).is_some_and(|cgroup| !supervisors.fence(Some(&cgroup)));
     let pid = procfs::processes()?.into_iter().filter(is_writer).find(is_outside)?;
     Some(format!("process {pid} ({:?})", String::from_utf8_lossy(&procfs::name(pid)?)))
 }

@@ -8,8 +8,8 @@
 use cluster::Instant;
 use cluster::Timing;
 use services::groups::handover::{Mark, Marking, Tenure};
-use services::messages::{Directive, Permit};
-use services::programs::keeper::{Action as KeeperAction, Input, Keeper};
+use services::messages::{Directive, ServiceLease};
+use services::programs::supervisor::{Action as KeeperAction, Input, Supervisor};
 use stateright::{Model, Property};
 use std::time::Duration;
 
@@ -56,9 +56,9 @@ struct State {
     now: Instant,
     daemon: Option<Daemon>,
     lease_until: Instant,
-    keeper: Keeper,
+    supervisor: Supervisor,
     /// A permit on its way to the keeper.
-    wire: Option<Permit>,
+    wire: Option<ServiceLease>,
     /// Whether the keeper has yet to see the end of its daemon.
     is_closing: bool,
     old_programs_run: bool,
@@ -79,7 +79,7 @@ compare_by_text!(State);
 enum Action {
     Pass,
     /// The daemon renews its lease if it can, and issues a permit.
-    Permit,
+    ServiceLease,
     Deliver,
     Confirm,
     Plan,
@@ -95,14 +95,15 @@ enum Action {
 
 impl State {
     fn step_keeper(&mut self, input: Input) {
-        for action in self.keeper.step(self.now, input) {
+        for action in self.supervisor.step(self.now, input) {
             self.old_programs_run = action == KeeperAction::Thaw;
         }
     }
 
     /// Lets the keeper see all that has happened.
     fn catch_up(&mut self) {
-        let input = self.wire.take().map_or(Input::Tick, |permit| Input::Directive(Directive { permit, orders: None }));
+        let input =
+            self.wire.take().map_or(Input::Tick, |service_lease| Input::Directive(Directive { service_lease, orders: None }));
         self.step_keeper(input);
         if std::mem::take(&mut self.is_closing) {
             self.step_keeper(Input::DaemonGone);
@@ -125,7 +126,7 @@ impl Model for SeatModel {
             now: BEGIN,
             daemon: Some(Daemon { tenure, wants_restart: false, stored, writing: None }),
             lease_until: BEGIN,
-            keeper: Keeper::new(BEGIN),
+            supervisor: Supervisor::new(BEGIN),
             wire: None,
             is_closing: false,
             old_programs_run: false,
@@ -144,7 +145,9 @@ impl Model for SeatModel {
         match state.successor {
             _ if state.has_handed_over() => {}
             Some(_) => actions.extend([Pass, Deliver]),
-            None => actions.extend([Pass, Permit, Deliver, Confirm, Plan, Write, Land, End(false), End(true), Resume, Take]),
+            None => {
+                actions.extend([Pass, ServiceLease, Deliver, Confirm, Plan, Write, Land, End(false), End(true), Resume, Take])
+            }
         }
     }
 
@@ -156,15 +159,15 @@ impl Model for SeatModel {
                 state.steps = state.steps.checked_sub(state.successor.is_none().into())?;
                 state.now = state.now + STEP;
             }
-            Action::Permit => {
+            Action::ServiceLease => {
                 let daemon = state.daemon.as_mut().filter(|_| last.wire.is_none())?;
                 (state.permits, state.lease_until) = (state.permits.checked_sub(1)?, state.now + timing.lease);
                 let is_early = self.bug == Some(Bug::EarlyWarning);
                 let stored = if is_early { Some(daemon.tenure.marking(daemon.wants_restart)) } else { daemon.stored };
-                state.wire = Some(daemon.tenure.permit(state.lease_until, false, daemon.wants_restart, stored));
+                state.wire = Some(daemon.tenure.service_lease(state.lease_until, false, daemon.wants_restart, stored));
             }
             Action::Deliver => state.catch_up(),
-            Action::Confirm => state.daemon.as_mut()?.tenure.confirm(state.keeper.report().serial),
+            Action::Confirm => state.daemon.as_mut()?.tenure.confirm(state.supervisor.report().serial),
             Action::Plan => {
                 state.plans = state.plans.checked_sub(1)?;
                 state.daemon.as_mut()?.wants_restart ^= true;
@@ -185,7 +188,7 @@ impl Model for SeatModel {
             }
             Action::Resume if state.daemon.is_none() && !state.has_resumed => {
                 state.catch_up();
-                let tenure = Tenure::resume(&timing, state.keeper.report().serial);
+                let tenure = Tenure::resume(&timing, state.supervisor.report().serial);
                 (state.daemon, state.has_resumed) =
                     (Some(Daemon { tenure, wants_restart: false, stored: None, writing: None }), true);
             }

@@ -1,20 +1,20 @@
-//! One term of a seat on its owner: the lock, the wait for the predecessor, the permits, and the release.
+//! One term of a resource group on its owner: the lock, the wait for the predecessor, the service leases, and the release.
 //!
 //! Invariants:
-//! - The permits never wait for the store. So a service survives while the state is out of reach.
-//! - The owner releases the lock only when nothing of the seat is left on its machine.
+//! - The service leases never wait for the store. So a service survives while the state is out of reach.
+//! - The owner releases the lock only when nothing of the resource group is left on its machine.
 //! - The owner reads the catalog after its first record is durable. A command reads the record after its catalog is durable. So
 //!   one of them sees the other.
 
+use super::builtin::BuiltinTerm;
 use super::catalog::{Service, Term};
 use super::handover::{Mark, Marking, Tenure};
 use super::lock::{self, Lock};
-use super::resident::Residence;
 use super::world::Record;
 use crate::agent::{Services, Stage, is_recovered};
-use crate::checkpoints::companion::Companions;
+use crate::checkpoints::checkpointer::Checkpointers;
 use crate::messages::{Directive, Orders, Progress, Report, ServiceState};
-use crate::programs::keeper::STUCK;
+use crate::programs::supervisor::STUCK;
 use crate::reason::Reason;
 use crate::store::Store;
 use crate::{Link, Name, store};
@@ -26,29 +26,29 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// The interval between two permits.
+/// The interval between two service leases.
 const RENEW: Duration = Duration::from_millis(200);
-/// A keeper that leaves this many permits unanswered hangs.
+/// A supervisor that leaves this many service leases unanswered hangs.
 const UNCONFIRMED_MAX: u64 = 40;
-/// How long a keeper may take for its first report.
+/// How long a supervisor may take for its first report.
 const GREETING_MAX: Duration = Duration::from_secs(5);
 /// The pause before the owner tries the store again.
 const RETRY: Duration = Duration::from_millis(500);
-/// The first and the longest pause between two attempts to clear a seat.
+/// The first and the longest pause between two attempts to clear a resource group.
 const CLEAR: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 
 /// The owner's part of the record.
 type Word = (Marking, Progress);
 
-/// What runs a seat.
+/// What runs a resource group.
 enum Occupant {
-    /// The error says why the seat has none.
-    Keeper(Result<Link, String>),
-    Resident(Box<Service>),
+    /// The error says why the resource group has none.
+    Supervisor(Result<Link, String>),
+    Builtin(Box<Service>),
 }
 
-/// A seat whose lock this node has taken.
-struct Seat<'a> {
+/// A resource group whose lock this node has taken.
+struct ResourceGroup<'a> {
     services: &'a Arc<Services>,
     name: &'a Name,
     /// The node's incarnation at that time.
@@ -56,14 +56,14 @@ struct Seat<'a> {
 }
 
 impl Services {
-    /// Takes a free seat, unless another node has had it after the term `last`. Returns at the end of the term.
-    pub(crate) async fn take_seat(self: Arc<Self>, name: Name, last: Term, resident: Option<Service>) {
+    /// Takes a free resource group, unless another node has had it after the term `last`. Returns at the end of the term.
+    pub(crate) async fn take_group(self: Arc<Self>, name: Name, last: Term, builtin: Option<Service>) {
         let life = lock::life(&self.node);
-        let gate = self.gate.read().await;
+        let restart_lock = self.restart_lock.read().await;
         let is_taken = Lock::of(&name).take(&self.node, last.next()).await;
-        drop(gate);
+        drop(restart_lock);
         if let Some(life) = life.filter(|_| is_taken)
-            && let Err(error) = (Seat { services: &self, name: &name, life }).begin(last, resident).await
+            && let Err(error) = (ResourceGroup { services: &self, name: &name, life }).begin(last, builtin).await
         {
             tracing::warn!("this node cannot take service {name}: {error}");
             sleep(RETRY).await;
@@ -71,15 +71,16 @@ impl Services {
         self.leave(&name, is_taken).await;
     }
 
-    /// Continues a seat of the previous daemon. Without `life`, the lock is lost, and this only clears the seat.
-    pub(crate) async fn continue_seat(self: Arc<Self>, name: Name, life: Option<Incarnation>) {
+    /// Continues a resource group of the previous daemon. Without `life`, the lock is lost, and this only clears the resource
+    /// group.
+    pub(crate) async fn continue_group(self: Arc<Self>, name: Name, life: Option<Incarnation>) {
         if let Some(life) = life {
-            let group = Seat { services: &self, name: &name, life };
-            // A keeper without a term has never had orders.
+            let group = ResourceGroup { services: &self, name: &name, life };
+            // A supervisor without a term has never had orders.
             if let Some((link, report)) =
                 greet(self.machine.connect(&name).await).await.ok().filter(|(_, r)| r.progress.term.0 > 0)
             {
-                group.hold(Tenure::resume(&self.timing, report.serial), Occupant::Keeper(Ok(link)), report.progress).await;
+                group.hold(Tenure::resume(&self.timing, report.serial), Occupant::Supervisor(Ok(link)), report.progress).await;
             }
         }
         self.leave(&name, true).await;
@@ -90,16 +91,16 @@ impl Services {
             self.set_stage(name, Stage::Passing);
             self.clear(name).await;
             self.set_stage(name, Stage::Cleared);
-            let _gate = self.gate.read().await;
+            let _restart_lock = self.restart_lock.read().await;
             Lock::of(name).release(&self.node).await;
         }
-        self.seats.send_modify(|seats| _ = seats.remove(name));
+        self.groups.send_modify(|groups| _ = groups.remove(name));
         if may_have_lock {
             self.announce();
         }
     }
 
-    /// Returns when nothing of a seat is left on this machine.
+    /// Returns when nothing of a resource group is left on this machine.
     async fn clear(&self, name: &Name) {
         let mut pause = CLEAR.0;
         while !self.machine.clear(name).await {
@@ -109,14 +110,14 @@ impl Services {
     }
 }
 
-/// Waits for the first report of a keeper.
+/// Waits for the first report of a supervisor.
 async fn greet(link: Result<Link, String>) -> Result<(Link, Report), String> {
     let mut link = link?;
     let report = timeout(GREETING_MAX, link.reports.recv()).await.ok().flatten();
     Ok((link, report.ok_or("it does not answer")?))
 }
 
-impl Seat<'_> {
+impl ResourceGroup<'_> {
     fn is_held(&self) -> bool {
         Lock::of(self.name).is_held(&self.services.node, self.life)
     }
@@ -131,22 +132,22 @@ impl Seat<'_> {
         Ok(())
     }
 
-    async fn begin(&self, last: Term, resident: Option<Service>) -> Outcome<()> {
+    async fn begin(&self, last: Term, builtin: Option<Service>) -> Outcome<()> {
         let (services, taken) = (self.services, Instant::now());
         let before = self.read().await?;
         if before.term != last {
             return Ok(());
         }
-        let occupant = match resident {
-            Some(service) => Occupant::Resident(service.into()),
+        let occupant = match builtin {
+            Some(service) => Occupant::Builtin(service.into()),
             None => {
-                let gate = services.gate.read().await;
+                let restart_lock = services.restart_lock.read().await;
                 let link = services.machine.start(self.name).await;
-                drop(gate);
+                drop(restart_lock);
                 let link = greet(link).await.map(|(link, _)| link);
                 // The predecessor's mark stays until then, because this node may die during the wait.
                 sleep_until(taken + before.mark.delay(&services.timing)).await;
-                Occupant::Keeper(link)
+                Occupant::Supervisor(link)
             }
         };
         let catalog = services.world.borrow().as_ref().map(|world| world.catalog.clone()).unwrap_or_default();
@@ -169,14 +170,14 @@ impl Seat<'_> {
         let (stored, storeds) = watch::channel(None);
         let run = async move {
             let lost = match occupant {
-                Occupant::Keeper(Ok(link)) => {
-                    let mut companions = Companions::new();
-                    let directed = self.direct(tenure, link, &word, storeds, &mut companions).await;
-                    companions.end().await;
+                Occupant::Supervisor(Ok(link)) => {
+                    let mut checkpointers = Checkpointers::new();
+                    let directed = self.direct(tenure, link, &word, storeds, &mut checkpointers).await;
+                    checkpointers.end().await;
                     directed.err()
                 }
-                Occupant::Keeper(Err(why)) => Some(Reason::NoKeeper(why)),
-                Occupant::Resident(service) => Box::pin(self.reside(*service, &word)).await.err(),
+                Occupant::Supervisor(Err(why)) => Some(Reason::NoSupervisor(why)),
+                Occupant::Builtin(service) => Box::pin(self.reside(*service, &word)).await.err(),
             };
             self.end(&word, lost).await;
         };
@@ -192,7 +193,7 @@ impl Seat<'_> {
                 word.send_replace((marking, progress.clone()));
             }
         };
-        Residence::new(self.services, service, first.term, &is_held).run(first, tell).await
+        BuiltinTerm::new(self.services, service, first.term, &is_held).run(first, tell).await
     }
 
     /// Writes each new word, until the last one is durable or the lock is lost.
@@ -224,21 +225,22 @@ impl Seat<'_> {
         }
     }
 
-    /// Sends permits and orders until the keeper runs nothing any more. Fails if the keeper or the lock is lost before that.
+    /// Sends service leases and orders until the supervisor runs nothing any more. Fails if the supervisor or the lock is lost
+    /// before that.
     async fn direct(
         &self,
         mut tenure: Tenure,
         mut link: Link,
         word: &watch::Sender<Word>,
         mut stored: watch::Receiver<Option<Marking>>,
-        companions: &mut Companions,
+        checkpointers: &mut Checkpointers,
     ) -> Result<(), Reason> {
         let (services, cluster) = (self.services, self.services.node.cluster());
         let (mut worlds, mut plans, mut progress) =
             (services.world.subscribe(), services.plans.subscribe(), word.borrow().1.clone());
-        // The keeper's own word.
-        let (mut said, mut insides) = (progress.clone(), companions.insides.subscribe());
-        // `yields` is the permit that went with the last orders of this term.
+        // The supervisor's own word.
+        let (mut said, mut insides) = (progress.clone(), checkpointers.insides.subscribe());
+        // `yields` is the service lease that went with the last orders of this term.
         let (mut sent, mut yields, mut confirmed, mut next) = (None::<Orders>, None::<u64>, 0, Instant::now());
         loop {
             let (lease, plan) = (cluster.lease_until(), *plans.borrow_and_update());
@@ -253,37 +255,37 @@ impl Seat<'_> {
             if Instant::now() >= next {
                 let world = worlds.borrow_and_update().clone();
                 if let Some(world) = &world {
-                    companions.follow(services, &world.catalog.services, (self.name, progress.term, self.life));
+                    checkpointers.follow(services, &world.catalog.services, (self.name, progress.term, self.life));
                 }
                 let (owner, means) = ((cluster.local(), progress.term), services.means());
                 let mut wanted = world.map(|world| {
                     // A store may have taken the name since.
-                    let has_keeper = world.catalog.get(self.name).is_none_or(|service| !service.is_resident());
-                    let orders = world.orders(self.name, owner, &means, &progress).filter(|_| has_keeper)?;
+                    let has_supervisor = world.catalog.get(self.name).is_none_or(|service| !service.is_builtin());
+                    let orders = world.orders(self.name, owner, &means, &progress).filter(|_| has_supervisor)?;
                     Some(Orders { stalled: world.stalled(self.name, &services.node.held_up()), ..orders })
                 });
                 if let Some(Some(orders)) = wanted.as_mut().filter(|_| !store::is_within_reach(&services.node.config())) {
-                    // No other node could take the seat.
+                    // No other node could take the resource group.
                     orders.stays_from = Some(0);
                 }
-                wanted.iter_mut().flatten().for_each(|orders| companions.describe(orders));
+                wanted.iter_mut().flatten().for_each(|orders| checkpointers.describe(orders));
                 let is_last = yields.is_some() || plan.closes || wanted == Some(None);
                 let Progress { term, edition, basis, .. } = progress;
                 let orders = if is_last { Some(Orders { term, edition, basis, ..Orders::default() }) } else { wanted.flatten() };
                 let orders = orders.filter(|orders| sent.as_ref() != Some(orders) && yields.is_none());
                 let is_calm = cluster.now() < lease && is_recovered(&cluster.view().borrow());
-                let permit = tenure.permit(lease, is_calm, plan.restarts, *stored.borrow_and_update());
-                if link.directives.try_send(Directive { permit, orders: orders.clone() }).is_ok() {
-                    (sent, yields) = (orders.or(sent), yields.or(is_last.then_some(permit.serial)));
+                let service_lease = tenure.service_lease(lease, is_calm, plan.restarts, *stored.borrow_and_update());
+                if link.directives.try_send(Directive { service_lease, orders: orders.clone() }).is_ok() {
+                    (sent, yields) = (orders.or(sent), yields.or(is_last.then_some(service_lease.serial)));
                 }
                 next = Instant::now() + RENEW;
             }
             if tenure.unconfirmed() > UNCONFIRMED_MAX {
-                return Err(Reason::KeeperSilent);
+                return Err(Reason::SupervisorSilent);
             }
             drop(insides.borrow_and_update());
             let mut complete = said.clone();
-            companions.complete(&mut complete);
+            checkpointers.complete(&mut complete);
             services.add_users(&mut complete);
             self.tell(&std::mem::replace(&mut progress, complete.clone()), &complete);
             let new = (tenure.marking(plan.restarts), progress.clone());
@@ -294,7 +296,7 @@ impl Seat<'_> {
                 report = link.reports.recv() => {
                     let Some(report) = report else {
                         if self.is_held() {
-                            return Err(Reason::KeeperDead);
+                            return Err(Reason::SupervisorDead);
                         }
                         continue;
                     };
@@ -312,7 +314,8 @@ impl Seat<'_> {
                 _ = insides.changed() => continue,
                 _ = plans.changed() => {}
                 _ = stored.changed(), if plan.restarts => {}
-                // Each change of any seat comes here. Only the timer may add to a backlog, because that counts the keeper's silence.
+                // Each change of any resource group comes here. Only the timer may add to a backlog, because that counts the
+                // supervisor's silence.
                 _ = worlds.changed(), if tenure.unconfirmed() == 0 => {}
                 () = sleep_until(next) => {}
             }
@@ -320,7 +323,8 @@ impl Seat<'_> {
         }
     }
 
-    /// Clears the seat, and gives the last word. `lost` says what has happened to the services, if they did not end in order.
+    /// Clears the resource group, and gives the last word. `lost` says what has happened to the services, if they did not end in
+    /// order.
     async fn end(&self, word: &watch::Sender<Word>, lost: Option<Reason>) {
         self.services.set_stage(self.name, Stage::Passing);
         let (marking, before) = word.borrow().clone();
@@ -343,7 +347,7 @@ impl Seat<'_> {
             cleared.await;
         }
         if last.is_leaving {
-            // The seat would otherwise come back to this machine.
+            // The resource group would otherwise come back to this machine.
             self.services.renew_offer().await;
         }
         self.services.set_stage(self.name, Stage::Cleared);

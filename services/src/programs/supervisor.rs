@@ -1,7 +1,7 @@
-//! The keeper's core: it starts a seat's services in order, checks them, restarts them, and stops them in reverse.
+//! The supervisor's core: it starts a resource group's services in order, checks them, restarts them, and stops them in reverse.
 //!
 //! Invariants:
-//! - Without a permit, the programs are frozen, the addresses are gone, and nothing starts.
+//! - Without a service lease, the programs are frozen, the addresses are gone, and nothing starts.
 //! - A service starts only when all before it are ready. One service starts or stops at a time.
 //! - Checks and start times count only while the cluster is calm, and while no stall holds up the service's files.
 //! - In maintenance, nothing is checked, and nothing counts as a failure.
@@ -9,7 +9,9 @@
 
 use crate::Name;
 use crate::checkpoints::report;
-use crate::messages::{Condition, Directive, Edition, Failures, Gate, Member, Orders, Permit, Progress, Report, ServiceState};
+use crate::messages::{
+    Condition, Directive, Edition, Failures, Member, Orders, Progress, Report, RunPermission, ServiceLease, ServiceState,
+};
 use crate::reason::Reason;
 use crate::spec::{Address, TIME_MAX};
 use cluster::Instant;
@@ -28,7 +30,7 @@ const MEMORY: Duration = Duration::from_secs(600);
 pub const STUCK: Duration = Duration::from_secs(10);
 /// The longest pause after all nodes have failed. With the start itself, the attempts are less than a minute apart.
 const PAUSE_MAX: Duration = Duration::from_secs(50);
-/// How long a keeper waits for a daemon. The cluster has given the seat away long before.
+/// How long a supervisor waits for a daemon. The cluster has given the resource group away long before.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The pause before the next attempt, after this many in vain.
@@ -36,12 +38,12 @@ pub(crate) fn pause_after(repeats: u32) -> Duration {
     Duration::from_secs(2u64.saturating_pow(repeats)).min(PAUSE_MAX)
 }
 
-/// An event in the keeper's process.
+/// An event in the supervisor's process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
     /// Time has passed.
     Tick,
-    /// The daemon has sent a directive. Its time is on the keeper's clock.
+    /// The daemon has sent a directive. Its time is on the supervisor's clock.
     Directive(Directive),
     /// The connection to the daemon has closed.
     DaemonGone,
@@ -63,7 +65,7 @@ pub enum Input {
     Gone(Name),
 }
 
-/// A task for the keeper's shell.
+/// A task for the supervisor's shell.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Freeze all programs, and remove their addresses.
@@ -149,16 +151,16 @@ impl Run {
     }
 }
 
-/// The state of a keeper.
+/// The state of a supervisor.
 #[derive(Clone, Debug)]
-pub struct Keeper {
-    permit: Permit,
+pub struct Supervisor {
+    service_lease: ServiceLease,
     orders: Orders,
     /// In the order of their starts.
     runs: Vec<Run>,
     starts: BTreeMap<Name, u64>,
     failures: Failures,
-    /// The last failure, or else the keeper's start.
+    /// The last failure, or else the supervisor's start.
     quiet_since: Instant,
     /// The last failure that was not that of a spared follower.
     struck_at: Option<Instant>,
@@ -177,11 +179,11 @@ pub struct Keeper {
     calm: Calm,
 }
 
-impl Keeper {
-    /// A keeper without a permit.
-    pub fn new(now: Instant) -> Keeper {
-        Keeper {
-            permit: Permit::default(),
+impl Supervisor {
+    /// A supervisor without a service lease.
+    pub fn new(now: Instant) -> Supervisor {
+        Supervisor {
+            service_lease: ServiceLease::default(),
             orders: Orders::default(),
             runs: Vec::new(),
             starts: BTreeMap::new(),
@@ -202,12 +204,12 @@ impl Keeper {
         }
     }
 
-    /// The end of the permit. The shell must step the core at that time.
+    /// The end of the service lease. The shell must step the core at that time.
     pub fn until(&self) -> Instant {
-        self.permit.until
+        self.service_lease.until
     }
 
-    /// Whether the keeper has left its machine to a shutdown, or to a failure, and runs nothing any more.
+    /// Whether the supervisor has left its machine to a shutdown, or to a failure, and runs nothing any more.
     pub fn is_finished(&self) -> bool {
         self.has_given_up && self.runs.is_empty()
     }
@@ -219,15 +221,15 @@ impl Keeper {
             return out;
         }
         self.pass_time(now);
-        let has_crashed = input == Input::DaemonGone && !self.permit.expects_restart;
+        let has_crashed = input == Input::DaemonGone && !self.service_lease.expects_restart;
         self.take(input, &mut out);
         // Frozen programs cannot end in order, and would hold up the shutdown of the last machines.
-        let is_stranded = self.is_leaving && now >= self.permit.until;
+        let is_stranded = self.is_leaving && now >= self.service_lease.until;
         if has_crashed || is_stranded || self.without_daemon_since.is_some_and(|since| now.since(since) >= PATIENCE) {
             self.has_aborted = true;
             return vec![Action::Abort];
         }
-        if self.is_frozen != (now >= self.permit.until) {
+        if self.is_frozen != (now >= self.service_lease.until) {
             self.is_frozen = !self.is_frozen;
             out.insert(0, if self.is_frozen { Action::Freeze } else { Action::Thaw });
         }
@@ -246,7 +248,7 @@ impl Keeper {
     }
 
     fn is_calm(&self) -> bool {
-        self.permit.is_calm && self.now < self.permit.until
+        self.service_lease.is_calm && self.now < self.service_lease.until
     }
 
     fn pass_time(&mut self, now: Instant) {
@@ -281,9 +283,9 @@ impl Keeper {
     fn take(&mut self, input: Input, out: &mut Vec<Action>) {
         match input {
             Input::Tick => {}
-            Input::Directive(Directive { permit, orders }) => {
-                // A new daemon has no lease at first, and the old permit still holds.
-                self.permit = Permit { until: permit.until.max(self.permit.until), ..permit };
+            Input::Directive(Directive { service_lease, orders }) => {
+                // A new daemon has no lease at first, and the old service lease still holds.
+                self.service_lease = ServiceLease { until: service_lease.until.max(self.service_lease.until), ..service_lease };
                 self.without_daemon_since = None;
                 orders.into_iter().for_each(|orders| self.obey(orders, out));
             }
@@ -448,7 +450,7 @@ impl Keeper {
     fn resume(&mut self, out: &mut Vec<Action>) {
         let is_next = |run: &&mut Run| run.awaits_resume() && run.phase == Phase::Ready && !run.must_end;
         let first = self.runs.iter_mut().find(|run| !run.is_ready());
-        let Some(run) = first.filter(is_next).filter(|run| run.member.gate == Gate::Open) else { return };
+        let Some(run) = first.filter(is_next).filter(|run| run.member.permission == RunPermission::Open) else { return };
         if run.member.spec.unit.is_some() {
             (run.is_idle, run.phase, run.began, run.misses) = (false, Phase::Launching, self.calm, 0);
             out.push(Action::Resume(run.member.name.clone(), run.member.spec.care.before_start.clone()));
@@ -472,7 +474,7 @@ impl Keeper {
     fn doom(&mut self) {
         let mut is_broken = self.has_given_up;
         for member in &self.orders.members {
-            is_broken |= matches!(member.gate, Gate::Shut(_));
+            is_broken |= matches!(member.permission, RunPermission::Shut(_));
             if let Some(run) = self.runs.iter_mut().find(|run| run.member.name == member.name) {
                 is_broken |= run.must_end || run.member.edition != member.edition;
                 run.must_end = is_broken;
@@ -513,7 +515,9 @@ impl Keeper {
         if self.has_given_up || self.now < self.paused_until || !self.is_calm() || !self.runs.iter().all(Run::is_ready) {
             return;
         }
-        let Some(member) = self.first_unready().filter(|member| member.gate == Gate::Open).cloned() else { return };
+        let Some(member) = self.first_unready().filter(|member| member.permission == RunPermission::Open).cloned() else {
+            return;
+        };
         *self.starts.entry(member.name.clone()).or_default() += 1;
         out.push(Action::Start(Box::new(member.clone())));
         let late = [&self.orders.late, &self.failures.late].into_iter().filter_map(|late| late.get(&member.name));
@@ -536,7 +540,7 @@ impl Keeper {
         });
     }
 
-    /// The keeper's word to the daemon.
+    /// The supervisor's word to the daemon.
     #[must_use]
     pub fn report(&self) -> Report {
         let ordered = self.orders.members.iter().map(|member| &member.name);
@@ -559,7 +563,7 @@ impl Keeper {
             usage: None,
             roster: None,
         };
-        Report { serial: self.permit.serial, progress }
+        Report { serial: self.service_lease.serial, progress }
     }
 
     fn condition(&self, name: &Name) -> Condition {
@@ -598,11 +602,11 @@ impl Keeper {
         let Some(member) = self.orders.members.iter().find(|member| member.name == *name).filter(|_| !self.has_given_up) else {
             return Reason::Leaving;
         };
-        match (&member.gate, self.first_unready()) {
-            (Gate::Wait(why) | Gate::Shut(why), _) => why.clone(),
-            (Gate::Open, Some(first)) if first.name != *name && member.is_maintained => Reason::Maintained,
-            (Gate::Open, Some(first)) if first.name != *name => Reason::WaitsFor(first.name.to_string()),
-            (Gate::Open, _) => Reason::AboutToStart,
+        match (&member.permission, self.first_unready()) {
+            (RunPermission::Wait(why) | RunPermission::Shut(why), _) => why.clone(),
+            (RunPermission::Open, Some(first)) if first.name != *name && member.is_maintained => Reason::Maintained,
+            (RunPermission::Open, Some(first)) if first.name != *name => Reason::WaitsFor(first.name.to_string()),
+            (RunPermission::Open, _) => Reason::AboutToStart,
         }
     }
 }

@@ -4,7 +4,7 @@ use crate::admin::{Answers, note};
 use crate::calls::Route;
 use crate::groups::catalog::{Catalog, Edition, Service};
 use crate::groups::world::World;
-use crate::kind::SeatKind;
+use crate::kind::GroupKind;
 use crate::machine::Means;
 use crate::spec::{Kind, ROOT};
 use crate::{Name, Services};
@@ -24,7 +24,7 @@ const LISTEN_TIME: (Duration, Duration) = (Duration::from_secs(10), Duration::fr
 
 /// An address on which a node listens for clients.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Door {
+pub struct ListenAddress {
     /// The store or the troupe.
     pub name: Name,
     /// Tells it from earlier ones of its name.
@@ -36,9 +36,9 @@ pub struct Door {
 }
 
 impl Service {
-    pub(crate) fn door(&self) -> Option<Door> {
+    pub(crate) fn listen_address(&self) -> Option<ListenAddress> {
         let address = self.spec.listen.filter(|_| self.name.index() == 0)?;
-        Some(Door { name: self.name.clone(), born: self.born, address, kind: self.spec.kind() })
+        Some(ListenAddress { name: self.name.clone(), born: self.born, address, kind: self.spec.kind() })
     }
 
     fn is_welcome(&self, means: &Means) -> bool {
@@ -49,17 +49,17 @@ impl Service {
 }
 
 impl Catalog {
-    pub(crate) fn behind(&self, door: &Door) -> Option<&Service> {
-        self.get(&door.name).filter(|service| service.born == door.born)
+    pub(crate) fn behind(&self, listen_address: &ListenAddress) -> Option<&Service> {
+        self.get(&listen_address.name).filter(|service| service.born == listen_address.born)
     }
 
-    /// The doors of a node with these means.
-    pub(crate) fn doors(&self, means: &Means) -> Vec<Door> {
-        self.services.iter().filter(|service| service.is_welcome(means)).filter_map(Service::door).collect()
+    /// The listen addresses of a node with these means.
+    pub(crate) fn listen_addresses(&self, means: &Means) -> Vec<ListenAddress> {
+        self.services.iter().filter(|service| service.is_welcome(means)).filter_map(Service::listen_address).collect()
     }
 }
 
-/// How far the nodes have got with a door.
+/// How far the nodes have got with a listen address.
 #[derive(Debug, Default)]
 pub(crate) struct Listeners {
     /// The names of those that listen.
@@ -71,16 +71,20 @@ pub(crate) struct Listeners {
 }
 
 impl World {
-    /// The seats that take calls.
+    /// The resource groups that take calls.
     pub(crate) fn routes(&self) -> BTreeMap<Name, Route> {
         let route = |service: &Service| Route { born: service.born, owner: self.holders.get(&service.group).copied() };
-        let called = self.catalog.services.iter().filter(|service| service.kind() != SeatKind::Program);
+        let called = self.catalog.services.iter().filter(|service| service.kind() != GroupKind::Program);
         called.map(|service| (service.name.clone(), route(service))).collect()
     }
 
     pub(crate) fn listeners(&self, service: &Service) -> Listeners {
-        let (mut found, Some(door)) = (Listeners::default(), service.door()) else { return Listeners::default() };
-        let tried = |node: &NodeId| Some(&self.offers.get(node)?.means.doors.iter().find(|(own, _)| *own == door)?.1);
+        let (mut found, Some(listen_address)) = (Listeners::default(), service.listen_address()) else {
+            return Listeners::default();
+        };
+        let tried = |node: &NodeId| {
+            Some(&self.offers.get(node)?.means.listen_addresses.iter().find(|(own, _)| *own == listen_address)?.1)
+        };
         let host = |node: &NodeId| self.config.nodes.get(node)?.addr.rsplit_once(':').map(|(host, _)| host);
         for node in self.offers.iter().filter(|(_, offer)| service.is_welcome(&offer.means)).map(|(node, _)| node) {
             // The nodes of `pulsar dev up` share one network, so only one of them can have the port.
@@ -90,7 +94,11 @@ impl World {
                 Some(None) => found.open.push(node_name(&self.config, *node)),
                 Some(Some(_)) if has_neighbour() => {}
                 Some(Some(why)) => {
-                    found.faults.push(format!("{} cannot listen on {}: {why}", node_name(&self.config, *node), door.address));
+                    found.faults.push(format!(
+                        "{} cannot listen on {}: {why}",
+                        node_name(&self.config, *node),
+                        listen_address.address
+                    ));
                 }
             }
         }
@@ -116,7 +124,7 @@ impl Services {
                 let Some(service) = world.catalog.get(name) else { break Default::default() };
                 let listeners = world.listeners(service);
                 if !listeners.are_late || began.elapsed() >= LISTEN_TIME.0 {
-                    break (service.door().map(|door| door.address), listeners);
+                    break (service.listen_address().map(|listen_address| listen_address.address), listeners);
                 }
                 sleep(LISTEN_TIME.1).await;
             };

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - A reply counts only if all earlier replies of its member equal their verdicts.
-//! - A reply counts only while its member is present. Its node may take another seat, and would then have two votes.
+//! - A reply counts only while its member is present. Its node may take another resource group, and would then have two votes.
 //! - A verdict has a majority, or an image that contains its call. So a replay from the newest image can reach every verdict.
 //! - The log takes a version only when a member has reached every verdict in it. Each later reply needs a vote of that version.
 //! - A member gets a new program only while its old one has no vote that counts, or the others can do without it.
@@ -23,7 +23,7 @@ const IMAGE_EVERY: Duration = Duration::from_secs(10);
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
 /// A member's strikes expire after this time.
 const MEMORY: Duration = Duration::from_secs(60);
-/// After this many strikes, a member's seat should move.
+/// After this many strikes, a member's resource group should move.
 const STRIKES_MAX: u32 = 6;
 /// How long the other members wait for the image of the first one.
 const CLONE_TIME_MAX: Duration = Duration::from_secs(20);
@@ -69,7 +69,7 @@ pub(super) enum Plan {
 }
 
 #[derive(Default)]
-struct Chair {
+struct MemberSlot {
     /// `None` until the member has answered.
     state: Option<State>,
     is_present: bool,
@@ -86,9 +86,9 @@ struct Chair {
     ended_after: Option<Index>,
 }
 
-pub(super) struct Council {
+pub(super) struct ReplyVoter {
     pub log: Log,
-    chairs: Vec<Chair>,
+    slots: Vec<MemberSlot>,
     /// The version that the administrator wants.
     wanted: Version,
     /// The member that tries that version.
@@ -111,16 +111,16 @@ pub(super) struct Council {
     queued: Vec<Entry>,
 }
 
-impl Council {
-    pub(super) fn new(log: Log, image: Option<Image>, replicas: usize) -> Council {
+impl ReplyVoter {
+    pub(super) fn new(log: Log, image: Option<Image>, replicas: usize) -> ReplyVoter {
         let unlogged =
             image.iter().flat_map(|image| (image.verified..).zip(&image.replies)).filter(|(index, _)| *index >= log.decided);
-        Council {
+        ReplyVoter {
             queued: unlogged.map(|(_, reply)| Entry::Verdict(Ok(reply.clone()))).collect(),
             wanted: log.version.clone(),
             pardoned: image.as_ref().map_or(0, Image::applied),
             log,
-            chairs: Vec::from_iter((0..replicas).map(|_| Chair::default())),
+            slots: Vec::from_iter((0..replicas).map(|_| MemberSlot::default())),
             pioneer: None,
             refused: None,
             refused_differs: false,
@@ -134,7 +134,7 @@ impl Council {
     }
 
     fn majority(&self) -> usize {
-        self.chairs.len() / 2 + 1
+        self.slots.len() / 2 + 1
     }
 
     /// Notes the administrator's version. With `accepts_loss`, it needs no trial.
@@ -145,7 +145,7 @@ impl Council {
         let is_decided = self.source.is_none() && self.queued.is_empty();
         if edition > self.log.version.edition && is_decided && (accepts_loss || self.log.version.command.is_empty()) {
             self.queued.push(Entry::Version(Version { excused: self.log.decided, oldest_peer: edition, ..self.wanted.clone() }));
-            self.chairs.iter_mut().for_each(|chair| (chair.strikes, chair.failure, chair.ended_after) = (0, None, None));
+            self.slots.iter_mut().for_each(|slot| (slot.strikes, slot.failure, slot.ended_after) = (0, None, None));
         }
     }
 
@@ -153,22 +153,22 @@ impl Council {
         (self.log.version.oldest_peer..=self.log.version.edition).contains(&state.version)
     }
 
-    fn is_current(&self, chair: &Chair) -> bool {
+    fn is_current(&self, slot: &MemberSlot) -> bool {
         let is_fine = |state: &State| state.health == Health::Fine && self.is_peer(state);
-        chair.is_present && chair.goal.is_none() && chair.state.as_ref().is_some_and(is_fine)
+        slot.is_present && slot.goal.is_none() && slot.state.as_ref().is_some_and(is_fine)
     }
 
     /// Whether a member has the troupe's state, in the newest program.
     pub(super) fn can_try(&self, member: usize) -> bool {
-        self.is_current(&self.chairs[member]) && self.is_renewed(&self.chairs[member])
+        self.is_current(&self.slots[member]) && self.is_renewed(&self.slots[member])
     }
 
     pub(super) fn usable_image(&self) -> Option<&Image> {
         self.image.as_ref().filter(|image| image.version == self.log.version.edition)
     }
 
-    fn ballot<'a>(&self, chair: &'a Chair) -> Option<Ballot<'a>> {
-        let state = chair.state.as_ref().filter(|state| chair.is_present && self.is_peer(state))?;
+    fn ballot<'a>(&self, slot: &'a MemberSlot) -> Option<Ballot<'a>> {
+        let state = slot.state.as_ref().filter(|state| slot.is_present && self.is_peer(state))?;
         let first = self.log.get(self.log.decided)?;
         let known = self.log.decided.checked_sub(state.verified).filter(|known| *known <= state.replies.len() as Index)?;
         let agrees = |(index, reply): (Index, &Bytes)| {
@@ -191,11 +191,11 @@ impl Council {
 
     /// The ballots, and the one that has a majority.
     fn ballots(&self) -> (Vec<Option<Ballot<'_>>>, Option<Ballot<'_>>) {
-        let mut ballots = Vec::from_iter(self.chairs.iter().map(|chair| self.ballot(chair)));
+        let mut ballots = Vec::from_iter(self.slots.iter().map(|slot| self.ballot(slot)));
         let has_majority =
             |own: &Ballot<'_>| ballots.iter().filter(|other| other.as_ref() == Some(own)).count() >= self.majority();
         let winner = ballots.iter().flatten().copied().find(has_majority);
-        let has_new_vote = self.chairs.iter().zip(&ballots).any(|(chair, ballot)| *ballot == winner && self.is_renewed(chair));
+        let has_new_vote = self.slots.iter().zip(&ballots).any(|(slot, ballot)| *ballot == winner && self.is_renewed(slot));
         if winner.is_none_or(|winner| winner == Ballot::Death) || has_new_vote {
             return (ballots, winner);
         }
@@ -204,8 +204,8 @@ impl Council {
         (ballots, None)
     }
 
-    fn is_renewed(&self, chair: &Chair) -> bool {
-        chair.state.as_ref().is_some_and(|state| state.version == self.log.version.edition)
+    fn is_renewed(&self, slot: &MemberSlot) -> bool {
+        slot.state.as_ref().is_some_and(|state| state.version == self.log.version.edition)
     }
 
     /// The nested call that the majority waits for.
@@ -219,32 +219,32 @@ impl Council {
             return Some(self.queued.remove(0));
         }
         // Without this pause, a pioneer might never reach the last verdict.
-        let is_close = |pioneer: usize| self.chairs[pioneer].is_present && self.chairs[pioneer].goal.is_none();
+        let is_close = |pioneer: usize| self.slots[pioneer].is_present && self.slots[pioneer].goal.is_none();
         if self.source.is_some_and(|(_, wins)| wins) || self.pioneer.is_some_and(is_close) {
             return None;
         }
         let why = match self.ballots() {
             (_, Some(Ballot::Reply(reply))) => return Some(Entry::Verdict(Ok(reply.clone()))),
             (_, Some(Ballot::Death)) => {
-                let mut healths = self.chairs.iter().filter_map(|chair| Some(&chair.state.as_ref()?.health));
+                let mut healths = self.slots.iter().filter_map(|slot| Some(&slot.state.as_ref()?.health));
                 let why = healths.find_map(|health| if let Health::Died(why) = health { Some(&**why) } else { None });
                 format!("the program {}", why.unwrap_or("has made other nested calls"))
             }
             (ballots, None) if ballots.iter().all(Option::is_some) => {
-                let can_copy = |chair: &Chair| chair.state.as_ref().is_some_and(|state| state.can_copy);
-                let can_win = |(chair, ballot): (&Chair, &Option<Ballot<'_>>)| {
+                let can_copy = |slot: &MemberSlot| slot.state.as_ref().is_some_and(|state| state.can_copy);
+                let can_win = |(slot, ballot): (&MemberSlot, &Option<Ballot<'_>>)| {
                     let is_idle = |state: &State| state.waits_for.is_none() && state.version == self.log.version.edition;
-                    can_copy(chair)
-                        && self.is_current(chair)
+                    can_copy(slot)
+                        && self.is_current(slot)
                         && matches!(ballot, Some(Ballot::Reply(_)))
-                        && chair.state.as_ref().is_some_and(is_idle)
+                        && slot.state.as_ref().is_some_and(is_idle)
                 };
-                let can_adopt = self.chairs.iter().filter(|chair| can_copy(chair)).count() >= self.majority();
-                match self.chairs.iter().zip(&ballots).position(can_win).filter(|_| can_adopt) {
+                let can_adopt = self.slots.iter().filter(|slot| can_copy(slot)).count() >= self.majority();
+                match self.slots.iter().zip(&ballots).position(can_win).filter(|_| can_adopt) {
                     // An image that is under way comes first.
                     Some(_)
                         if self.source.is_some_and(|(source, _)| {
-                            self.chairs[source].state.as_ref().is_some_and(|state| state.replies.is_empty())
+                            self.slots[source].state.as_ref().is_some_and(|state| state.replies.is_empty())
                         }) =>
                     {
                         return None;
@@ -266,32 +266,32 @@ impl Council {
         Some(Entry::Verdict(Err(why)))
     }
 
-    /// Notes whether a member's seat has an owner that answers.
+    /// Notes whether a member's resource group has an owner that answers.
     pub(super) fn set_present(&mut self, member: usize, is_present: bool) {
-        self.chairs[member].is_present = is_present;
+        self.slots[member].is_present = is_present;
     }
 
     /// Takes in a member's report.
     pub(super) fn hear(&mut self, member: usize, state: State, now: Instant) {
-        let (decided, chair) = (self.log.decided, &mut self.chairs[member]);
-        let before = chair.state.replace(state.clone());
-        chair.is_present = true;
+        let (decided, slot) = (self.log.decided, &mut self.slots[member]);
+        let before = slot.state.replace(state.clone());
+        slot.is_present = true;
         if before.is_none() {
-            chair.goal = Some(decided);
+            slot.goal = Some(decided);
         }
-        if chair.struck_at.is_some_and(|at| now >= at + MEMORY) && state.health == Health::Fine {
-            (chair.strikes, chair.struck_at, chair.ended_after) = (0, None, None);
+        if slot.struck_at.is_some_and(|at| now >= at + MEMORY) && state.health == Health::Fine {
+            (slot.strikes, slot.struck_at, slot.ended_after) = (0, None, None);
         }
         let fault = match &state.health {
             Health::Fine => {
-                if chair.goal.take_if(|goal| state.verified >= *goal && state.verified + LAG_MAX >= decided).is_some() {
-                    chair.shuns_image = false;
+                if slot.goal.take_if(|goal| state.verified >= *goal && state.verified + LAG_MAX >= decided).is_some() {
+                    slot.shuns_image = false;
                 }
                 // A program that ends after its last reply seems fine for a moment.
-                if chair.goal.is_none() && chair.ended_after != Some(state.applied()) {
-                    chair.failure = None;
+                if slot.goal.is_none() && slot.ended_after != Some(state.applied()) {
+                    slot.failure = None;
                 }
-                if chair.goal.is_none()
+                if slot.goal.is_none()
                     && state.verified >= decided
                     && self.pioneer.take_if(|pioneer| *pioneer == member).is_some()
                     && state.version == self.wanted.edition
@@ -300,7 +300,7 @@ impl Council {
                 }
                 self.wants_image |= state.busy >= IMAGE_EVERY
                     && state.can_copy
-                    && self.is_current(&self.chairs[member])
+                    && self.is_current(&self.slots[member])
                     && self.is_first_to_copy(member);
                 return;
             }
@@ -315,7 +315,7 @@ impl Council {
     }
 
     fn is_first_to_copy(&self, member: usize) -> bool {
-        self.chairs.iter().position(|chair| self.is_current(chair) && chair.state.as_ref().is_some_and(|state| state.can_copy))
+        self.slots.iter().position(|slot| self.is_current(slot) && slot.state.as_ref().is_some_and(|state| state.can_copy))
             == Some(member)
     }
 
@@ -323,35 +323,35 @@ impl Council {
     fn blame(&mut self, member: usize, state: &State, fault: String, now: Instant) {
         self.source.take_if(|(source, wins)| *source == member && !*wins);
         if self.pioneer.take_if(|pioneer| *pioneer == member).is_some() {
-            // A member whose cell has ended says nothing about the new version.
+            // A member whose shim has ended says nothing about the new version.
             if state.version == self.wanted.edition {
                 (self.refused, self.refused_differs) = (Some((self.wanted.edition, fault)), state.health == Health::Differs);
             }
             return;
         }
-        let (chair, is_undecided) = (&mut self.chairs[member], state.applied() >= self.log.decided);
-        match (&state.health, chair.goal) {
+        let (slot, is_undecided) = (&mut self.slots[member], state.applied() >= self.log.decided);
+        match (&state.health, slot.goal) {
             // The call may become void.
-            (Health::Died(_), _) if is_undecided || chair.goal.is_none() && state.applied() < self.pardoned => {
+            (Health::Died(_), _) if is_undecided || slot.goal.is_none() && state.applied() < self.pardoned => {
                 self.news.push((member, fault));
                 return;
             }
             (Health::Differs, None) if state.verified < self.pardoned => return,
-            (Health::Empty, None) if state.applied() > 0 && chair.ended_after == Some(state.applied()) => {
-                chair.failure = Some(fault)
+            (Health::Empty, None) if state.applied() > 0 && slot.ended_after == Some(state.applied()) => {
+                slot.failure = Some(fault)
             }
             (_, None) => {
-                chair.ended_after = (state.health == Health::Empty).then(|| state.applied());
+                slot.ended_after = (state.health == Health::Empty).then(|| state.applied());
                 self.queued.extend((state.health == Health::Differs).then_some(Entry::Disagreement));
                 self.news.push((member, fault));
             }
             (health, Some(_)) => {
                 // Only the failure of a program that ends by itself may outlast a rebuild that works.
-                chair.ended_after.take_if(|_| *health != Health::Empty);
-                (chair.failure, chair.shuns_image, self.wants_image) = (Some(fault), chair.is_restored, true);
+                slot.ended_after.take_if(|_| *health != Health::Empty);
+                (slot.failure, slot.shuns_image, self.wants_image) = (Some(fault), slot.is_restored, true);
             }
         }
-        (chair.strikes, chair.struck_at) = (chair.strikes + 1, Some(now));
+        (slot.strikes, slot.struck_at) = (slot.strikes + 1, Some(now));
     }
 
     /// Ends [`Plan::Save`].
@@ -363,7 +363,7 @@ impl Council {
                 let adopted = (image.verified..).zip(&image.replies).filter(|(index, _)| *index >= self.log.decided);
                 self.queued.extend(adopted.map(|(_, reply)| Entry::Verdict(Ok(reply.clone()))));
                 self.pardoned = if wins { image.applied() } else { self.pardoned };
-                self.chairs.iter_mut().for_each(|chair| chair.shuns_image = false);
+                self.slots.iter_mut().for_each(|slot| slot.shuns_image = false);
                 self.image = Some(image);
             }
             Err(why) if wins => {
@@ -377,7 +377,7 @@ impl Council {
 
     /// Whether an image of this state may become the newest one.
     pub(super) fn accepts_image(&self, member: usize, state: &State) -> bool {
-        let wins = self.source == Some((member, true)) && matches!(self.ballot(&self.chairs[member]), Some(Ballot::Reply(_)));
+        let wins = self.source == Some((member, true)) && matches!(self.ballot(&self.slots[member]), Some(Ballot::Reply(_)));
         let is_newer = self.usable_image().is_none_or(|image| image.applied() <= state.applied());
         state.health == Health::Fine
             && state.version == self.log.version.edition
@@ -387,19 +387,19 @@ impl Council {
 
     /// Chooses a member's next step.
     pub(super) fn plan(&mut self, member: usize, now: Instant) -> Plan {
-        let Some(state) = self.chairs[member].state.clone() else { return Plan::Rest };
-        let (is_pioneer, chair) = (self.pioneer == Some(member), &self.chairs[member]);
+        let Some(state) = self.slots[member].state.clone() else { return Plan::Rest };
+        let (is_pioneer, slot) = (self.pioneer == Some(member), &self.slots[member]);
         let is_usable = state.health == Health::Fine && (self.is_peer(&state) || is_pioneer);
-        let others = || self.chairs.iter().enumerate().filter(|(other, _)| *other != member).map(|(_, chair)| chair);
+        let others = || self.slots.iter().enumerate().filter(|(other, _)| *other != member).map(|(_, slot)| slot);
         let is_spare = others().all(|other| !other.is_present || self.is_current(other))
-            && others().filter(|other| self.is_current(other)).count() >= self.majority().min(self.chairs.len() - 1);
+            && others().filter(|other| self.is_current(other)).count() >= self.majority().min(self.slots.len() - 1);
         let is_due = self.wanted.edition > self.log.version.edition
             && self.refused.as_ref().is_none_or(|(edition, _)| *edition != self.wanted.edition);
         if self.source == Some((member, true)) {
             Plan::Save
-        } else if matches!(state.health, Health::Died(_)) && self.ballot(chair).is_some() {
+        } else if matches!(state.health, Health::Died(_)) && self.ballot(slot).is_some() {
             Plan::Rest
-        } else if is_due && self.pioneer.is_none() && self.queued.is_empty() && (is_spare || chair.failure.is_some()) {
+        } else if is_due && self.pioneer.is_none() && self.queued.is_empty() && (is_spare || slot.failure.is_some()) {
             self.pioneer = Some(member);
             self.begin(member, Plan::Start(self.wanted.clone()))
         } else if !is_usable || is_spare && state.version < self.log.version.edition {
@@ -412,28 +412,28 @@ impl Council {
     /// Notes that a member gets a new program.
     fn begin(&mut self, member: usize, plan: Plan) -> Plan {
         self.source.take_if(|(source, _)| *source == member);
-        let chair = &mut self.chairs[member];
-        (chair.goal, chair.is_restored) = (Some(self.log.decided), matches!(plan, Plan::Restore));
+        let slot = &mut self.slots[member];
+        (slot.goal, slot.is_restored) = (Some(self.log.decided), matches!(plan, Plan::Restore));
         // A failure of this attempt is news.
-        chair.state = Some(State { health: Health::Fine, version: Edition::default(), ..State::default() });
+        slot.state = Some(State { health: Health::Fine, version: Edition::default(), ..State::default() });
         plan
     }
 
     fn rebuild(&mut self, member: usize, state: &State, now: Instant) -> Plan {
-        let current = self.chairs.iter().filter(|chair| self.is_current(chair)).count();
+        let current = self.slots.iter().filter(|slot| self.is_current(slot)).count();
         let has_begun =
-            |chair: &Chair| chair.is_present && chair.state.as_ref().is_some_and(|state| state.health == Health::Fine);
-        let (is_second, has_image) = (self.chairs.iter().any(has_begun), self.usable_image().is_some());
-        let chair = &mut self.chairs[member];
-        let pause = PAUSE.0.saturating_mul(2u32.saturating_pow(chair.strikes.saturating_sub(1))).min(PAUSE.1);
-        if chair.struck_at.is_some_and(|at| now < at + pause) || self.log.version.command.is_empty() {
+            |slot: &MemberSlot| slot.is_present && slot.state.as_ref().is_some_and(|state| state.health == Health::Fine);
+        let (is_second, has_image) = (self.slots.iter().any(has_begun), self.usable_image().is_some());
+        let slot = &mut self.slots[member];
+        let pause = PAUSE.0.saturating_mul(2u32.saturating_pow(slot.strikes.saturating_sub(1))).min(PAUSE.1);
+        if slot.struck_at.is_some_and(|at| now < at + pause) || self.log.version.command.is_empty() {
             return Plan::Rest;
         }
-        if chair.strikes >= STRIKES_MAX && current > self.chairs.len() / 2 {
-            self.chairs[member] = Chair { failure: self.chairs[member].failure.take(), ..Chair::default() };
+        if slot.strikes >= STRIKES_MAX && current > self.slots.len() / 2 {
+            self.slots[member] = MemberSlot { failure: self.slots[member].failure.take(), ..MemberSlot::default() };
             return Plan::Quit;
         }
-        if state.can_copy && has_image && !self.chairs[member].shuns_image {
+        if state.can_copy && has_image && !self.slots[member].shuns_image {
             return self.begin(member, Plan::Restore);
         }
         // Clones agree in much that fresh starts do not, such as the seeds of random numbers.
@@ -447,9 +447,9 @@ impl Council {
     }
 
     fn advance(&mut self, member: usize, state: &State) -> Plan {
-        let can_save = state.can_copy && state.version == self.log.version.edition && self.is_current(&self.chairs[member]);
+        let can_save = state.can_copy && state.version == self.log.version.edition && self.is_current(&self.slots[member]);
         let has_source =
-            self.source.is_some_and(|(source, _)| self.chairs[source].is_present) || self.source.is_some_and(|(_, wins)| wins);
+            self.source.is_some_and(|(source, _)| self.slots[source].is_present) || self.source.is_some_and(|(_, wins)| wins);
         if self.wants_image && can_save && !has_source {
             self.source = Some((member, false));
         }
@@ -473,29 +473,29 @@ impl Council {
     }
 
     pub(super) fn roster(&self) -> Roster {
-        let standing = |chair: &Chair| match &chair.state {
-            Some(state) if self.is_current(chair) => (Standing::Current, state.applied()),
-            Some(state) if chair.is_present => (Standing::Rebuilding, state.applied()),
+        let standing = |slot: &MemberSlot| match &slot.state {
+            Some(state) if self.is_current(slot) => (Standing::Current, state.applied()),
+            Some(state) if slot.is_present => (Standing::Rebuilding, state.applied()),
             _ => (Standing::Absent, 0),
         };
-        let members = Vec::from_iter(self.chairs.iter().map(standing));
+        let members = Vec::from_iter(self.slots.iter().map(standing));
         let current = members.iter().filter(|(standing, _)| *standing == Standing::Current).count();
-        let mut failures = self.chairs.iter().filter(|chair| chair.is_present).filter_map(|chair| chair.failure.clone());
-        let is_stuck = failures.clone().count() > self.chairs.len() - self.majority()
-            && self.chairs.iter().all(|chair| chair.failure.is_none() || chair.strikes > 1);
-        let is_renewed = |chair: &Chair| !chair.is_present || self.is_current(chair) && self.is_renewed(chair);
+        let mut failures = self.slots.iter().filter(|slot| slot.is_present).filter_map(|slot| slot.failure.clone());
+        let is_stuck = failures.clone().count() > self.slots.len() - self.majority()
+            && self.slots.iter().all(|slot| slot.failure.is_none() || slot.strikes > 1);
+        let is_renewed = |slot: &MemberSlot| !slot.is_present || self.is_current(slot) && self.is_renewed(slot);
         // The missing member decides, because a single faulty one must never win.
-        let is_missing = |chair: &Chair| !chair.is_present || chair.failure.is_some();
+        let is_missing = |slot: &MemberSlot| !slot.is_present || slot.failure.is_some();
         let is_tied = self.ballots().1.is_none()
-            && self.chairs.iter().any(|chair| self.ballot(chair).is_some())
-            && self.chairs.iter().all(|chair| self.ballot(chair).is_some() || is_missing(chair))
-            && self.chairs.iter().any(|chair| self.ballot(chair).is_none());
+            && self.slots.iter().any(|slot| self.ballot(slot).is_some())
+            && self.slots.iter().all(|slot| self.ballot(slot).is_some() || is_missing(slot))
+            && self.slots.iter().any(|slot| self.ballot(slot).is_none());
         Roster {
             calls: self.log.decided,
             disagreements: self.log.disagreements,
             members,
             has_majority: current >= self.majority() && !is_tied,
-            version: Some(self.log.version.edition).filter(|_| self.chairs.iter().all(is_renewed)),
+            version: Some(self.log.version.edition).filter(|_| self.slots.iter().all(is_renewed)),
             refused: self.refused.clone().filter(|(edition, _)| *edition == self.wanted.edition),
             refused_differs: self.refused_differs,
             failure: failures.next(),
@@ -513,29 +513,29 @@ mod tests {
     fn a_rebuild_that_works_ends_the_failure() {
         let (mut log, now) = (Log::default(), Instant::now());
         (log.base, log.decided) = (1, 1);
-        let mut council = Council::new(log, None, 3);
+        let mut voter = ReplyVoter::new(log, None, 3);
         let state = |health, verified| State { health, verified, ..State::default() };
-        [Health::Fine, Health::Empty].into_iter().for_each(|health| council.hear(0, state(health, 1), now));
-        council.begin(0, Plan::Start(Version::default()));
-        council.hear(0, state(Health::Differs, 0), now);
-        assert!(council.roster().failure.is_some());
-        council.begin(0, Plan::Restore);
-        council.hear(0, state(Health::Fine, 1), now);
-        assert_eq!(council.roster().failure, None);
+        [Health::Fine, Health::Empty].into_iter().for_each(|health| voter.hear(0, state(health, 1), now));
+        voter.begin(0, Plan::Start(Version::default()));
+        voter.hear(0, state(Health::Differs, 0), now);
+        assert!(voter.roster().failure.is_some());
+        voter.begin(0, Plan::Restore);
+        voter.hear(0, state(Health::Fine, 1), now);
+        assert_eq!(voter.roster().failure, None);
     }
 
     #[test]
     fn an_absent_member_has_no_vote() {
         let (mut log, now) = (Log::default(), Instant::now());
         log.apply(Entry::Call(crate::troupes::Call::new(None, b"add").unwrap()));
-        let mut council = Council::new(log, None, 3);
+        let mut voter = ReplyVoter::new(log, None, 3);
         let state = |reply: &'static str| State { health: Health::Fine, replies: [reply.into()].into(), ..State::default() };
-        council.hear(0, state("lie"), now);
-        council.set_present(0, false);
-        council.hear(1, state("lie"), now);
-        council.hear(2, state("truth"), now);
-        assert!(council.next_entry().is_none());
-        council.hear(0, state("truth"), now);
-        assert!(matches!(council.next_entry(), Some(Entry::Verdict(Ok(reply))) if reply == "truth"));
+        voter.hear(0, state("lie"), now);
+        voter.set_present(0, false);
+        voter.hear(1, state("lie"), now);
+        voter.hear(2, state("truth"), now);
+        assert!(voter.next_entry().is_none());
+        voter.hear(0, state("truth"), now);
+        assert!(matches!(voter.next_entry(), Some(Entry::Verdict(Ok(reply))) if reply == "truth"));
     }
 }

@@ -1,10 +1,10 @@
-//! Seats that run in their owner's daemon, without a keeper.
+//! Resource groups that run in their owner's daemon, without a supervisor.
 //!
-//! Such a seat has no address and no program. The fence for files keeps its writes apart from a successor's, and the node's lease
-//! its reads. So a successor needs no wait.
+//! Such a resource group has no address and no program. The fence for files keeps its writes apart from a successor's, and the
+//! node's lease its reads. So a successor needs no wait.
 
 use super::catalog::{Service, Term};
-use crate::kind::SeatKind;
+use crate::kind::GroupKind;
 use crate::kv::report::Usage;
 use crate::messages::{Condition, Progress, ServiceState};
 use crate::reason::Reason;
@@ -20,37 +20,37 @@ use tokio::time::{Instant, sleep};
 
 /// The pause between two looks at the lease, and at the orders.
 const LOOK: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
-/// How often the seat's record follows its figures.
+/// How often the resource group's record follows its figures.
 const FIGURES_EVERY: Duration = Duration::from_secs(3);
-/// A seat reports after each turn. After this time without one, it counts as stalled.
+/// A resource group reports after each turn. After this time without one, it counts as stalled.
 const STALL: Duration = Duration::from_secs(15);
 /// The failures of earlier terms expire after this time.
 const STEADY: Duration = Duration::from_secs(60);
 
-/// The word of a seat that serves calls.
+/// The word of a resource group that serves calls.
 #[derive(Clone, Debug)]
 pub(crate) enum Figures {
     Store(Usage),
     Troupe(Roster),
 }
 
-/// One term of such a seat.
-pub(crate) struct Residence<'a> {
+/// One term of such a resource group.
+pub(crate) struct BuiltinTerm<'a> {
     pub services: &'a Services,
     /// As at the start of the term.
     pub service: Service,
     pub term: Term,
     pub is_held: Allowed<'a>,
     spec: Mutex<Spec>,
-    /// `None` until the seat serves calls.
+    /// `None` until the resource group serves calls.
     figures: watch::Sender<Option<Figures>>,
     reported_at: Mutex<Instant>,
 }
 
-impl<'a> Residence<'a> {
-    pub(crate) fn new(services: &'a Services, service: Service, term: Term, is_held: Allowed<'a>) -> Residence<'a> {
+impl<'a> BuiltinTerm<'a> {
+    pub(crate) fn new(services: &'a Services, service: Service, term: Term, is_held: Allowed<'a>) -> BuiltinTerm<'a> {
         let (spec, reported_at) = (service.spec.clone().into(), Instant::now().into());
-        Residence { services, spec, service, term, is_held, figures: watch::Sender::new(None), reported_at }
+        BuiltinTerm { services, spec, service, term, is_held, figures: watch::Sender::new(None), reported_at }
     }
 
     /// Looks at the newest description.
@@ -63,7 +63,7 @@ impl<'a> Residence<'a> {
         self.services.node.wall_clock() ^ u64::from(self.term.0) << 32
     }
 
-    /// Returns at a moment at which no other node has the seat.
+    /// Returns at a moment at which no other node has the resource group.
     pub(crate) async fn until_sure(&self) -> Outcome<()> {
         loop {
             let has_lease = self.services.node.cluster().lease_valid();
@@ -77,7 +77,7 @@ impl<'a> Residence<'a> {
         }
     }
 
-    /// Says that the seat serves calls. Mere numbers reach the record only now and then.
+    /// Says that the resource group serves calls. Mere numbers reach the record only now and then.
     pub(crate) fn report(&self, new: Figures) {
         *self.reported_at.lock() = Instant::now();
         self.figures.send_if_modified(|figures| match (figures.replace(new), &*figures) {
@@ -86,9 +86,9 @@ impl<'a> Residence<'a> {
         });
     }
 
-    /// Runs the seat until it must yield, and tells each change of its progress.
+    /// Runs the resource group until it must yield, and tells each change of its progress.
     pub(crate) async fn run(&self, progress: Progress, tell: impl FnMut(&Progress)) -> Result<(), Reason> {
-        let work: cluster::BoxFuture<'_, _> = if self.service.kind() == SeatKind::Partition {
+        let work: cluster::BoxFuture<'_, _> = if self.service.kind() == GroupKind::Partition {
             Box::pin(crate::kv::own(self))
         } else {
             Box::pin(troupes::lead(self))
@@ -142,7 +142,7 @@ impl<'a> Residence<'a> {
     }
 }
 
-/// The state of a seat whose last report has this age, and its reason.
+/// The state of a resource group whose last report has this age, and its reason.
 fn state_of(progress: &Progress, age: Duration) -> (ServiceState, Reason) {
     match (&progress.usage, &progress.roster) {
         (None, None) => (ServiceState::Starting, Reason::ReadingLog),

@@ -3,15 +3,15 @@
 //! One [`Floor`] sees all machines, so it notices each moment in which two of them run the same thing.
 
 use super::Planted;
-use super::cells::{Adder, Traits};
 use super::clocks::LeaseClock;
+use super::shims::{Adder, Traits};
 use cluster::shell::clock::Clock;
 use cluster::testing::Rng;
 use cluster::{BoxFuture, watch};
 use parking_lot::Mutex;
-use services::checkpoints::cell::{FromCell, Pipe, ToCell};
+use services::checkpoints::shim::{FromShim, Pipe, ToShim};
 use services::messages::{Directive, Member, Report};
-use services::programs::keeper::{Action, Input, Keeper};
+use services::programs::supervisor::{Action, Input, Supervisor};
 use services::spec::Spec;
 use services::troupes::member;
 use services::{Excerpt, Findings, Link, Machine, Means, Name, Part, Reason, Rehearsal, Survey, Trial};
@@ -31,7 +31,7 @@ const CONSENT_LAG: Duration = Duration::from_secs(12);
 type Connection = (mpsc::Sender<Report>, mpsc::Receiver<Directive>);
 
 /// A member of a troupe. Its connections end with the sender.
-type Cell = (Arc<Mutex<member::Member<Adder>>>, watch::Sender<()>);
+type Shim = (Arc<Mutex<member::Member<Adder>>>, watch::Sender<()>);
 
 enum News {
     Connected(Connection),
@@ -39,12 +39,12 @@ enum News {
 }
 
 struct Process {
-    core: Keeper,
+    core: Supervisor,
     news: mpsc::UnboundedSender<News>,
     programs: BTreeMap<Name, Member>,
     /// The number of each program's start.
     terms: BTreeMap<Name, u64>,
-    cell: Option<Cell>,
+    shim: Option<Shim>,
     is_frozen: bool,
 }
 
@@ -59,7 +59,7 @@ struct Host {
     frozen_until: Instant,
     /// Until then, its daemon's messages do not reach the keepers.
     mute_until: Instant,
-    keepers: BTreeMap<Name, Process>,
+    supervisors: BTreeMap<Name, Process>,
 }
 
 /// All machines.
@@ -81,7 +81,7 @@ impl Floor {
             has_programs: true,
             frozen_until: now,
             mute_until: now,
-            keepers: BTreeMap::new(),
+            supervisors: BTreeMap::new(),
         };
         Arc::new(Mutex::new(Floor {
             hosts: clocks.map(host).collect(),
@@ -94,7 +94,7 @@ impl Floor {
     }
 
     pub(super) fn power_off(&mut self, node: usize) {
-        self.hosts[node].keepers.clear();
+        self.hosts[node].supervisors.clear();
     }
 
     pub(super) fn freeze(&mut self, node: usize, time: Duration, with_keepers: bool) {
@@ -113,23 +113,28 @@ impl Floor {
 
     /// Ends a keeper, or one of its programs.
     pub(super) fn crash_something(&mut self, node: usize, is_keeper: bool) {
-        let keepers = &mut self.hosts[node].keepers;
-        let Some(group) = self.rng.pick(&Vec::from_iter(keepers.keys().cloned())).cloned() else { return };
+        let supervisors = &mut self.hosts[node].supervisors;
+        let Some(group) = self.rng.pick(&Vec::from_iter(supervisors.keys().cloned())).cloned() else { return };
         if is_keeper {
-            keepers.remove(&group);
-        } else if let Some((member, _)) = &keepers[&group].cell {
+            supervisors.remove(&group);
+        } else if let Some((member, _)) = &supervisors[&group].shim {
             member.lock().program().crash();
-        } else if let Some(name) = self.rng.pick(&Vec::from_iter(keepers[&group].programs.keys().cloned())) {
-            let _ = keepers[&group].news.send(News::Program(Input::Exited(name.clone(), Reason::Other("has crashed".into()))));
+        } else if let Some(name) = self.rng.pick(&Vec::from_iter(supervisors[&group].programs.keys().cloned())) {
+            let _ =
+                supervisors[&group].news.send(News::Program(Input::Exited(name.clone(), Reason::Other("has crashed".into()))));
         }
     }
 
     /// Each program with its node, also the frozen ones.
     pub(super) fn programs(&self) -> Vec<(String, usize)> {
-        let keepers =
-            self.hosts.iter().enumerate().flat_map(|(node, host)| host.keepers.values().map(move |keeper| (node, keeper)));
-        let mut all =
-            Vec::from_iter(keepers.flat_map(|(node, keeper)| keeper.programs.keys().map(move |name| (name.to_string(), node))));
+        let supervisors = self
+            .hosts
+            .iter()
+            .enumerate()
+            .flat_map(|(node, host)| host.supervisors.values().map(move |supervisor| (node, supervisor)));
+        let mut all = Vec::from_iter(
+            supervisors.flat_map(|(node, supervisor)| supervisor.programs.keys().map(move |name| (name.to_string(), node))),
+        );
         all.sort();
         all
     }
@@ -137,20 +142,23 @@ impl Floor {
     /// The programs that run on a node at this moment, each with the number of its start.
     pub(super) fn running(&self, node: usize) -> Vec<(String, u64)> {
         let host = &self.hosts[node];
-        let keepers = host.keepers.values().filter(|keeper| !keeper.is_frozen && host.frozen_until <= Instant::now());
-        keepers.flat_map(|keeper| keeper.programs.keys().map(|name| (name.to_string(), keeper.terms[name]))).collect()
+        let supervisors =
+            host.supervisors.values().filter(|supervisor| !supervisor.is_frozen && host.frozen_until <= Instant::now());
+        supervisors
+            .flat_map(|supervisor| supervisor.programs.keys().map(|name| (name.to_string(), supervisor.terms[name])))
+            .collect()
     }
 
     /// Looks for a permit, a program or an address that two keepers have.
     fn check(&mut self) {
         let mut owners = BTreeMap::new();
         for (node, host) in self.hosts.iter().enumerate() {
-            for (group, keeper) in &host.keepers {
+            for (group, supervisor) in &host.supervisors {
                 let mut things =
-                    Vec::from_iter((host.clock.now() < keeper.core.until()).then(|| format!("a permit for {group}")));
+                    Vec::from_iter((host.clock.now() < supervisor.core.until()).then(|| format!("a permit for {group}")));
                 // A machine that thaws may run its programs until its keeper has had its turn. The manual names that limit.
-                if !keeper.is_frozen && host.frozen_until + Duration::from_millis(2 * LAG_MS) <= Instant::now() {
-                    for (name, member) in &keeper.programs {
+                if !supervisor.is_frozen && host.frozen_until + Duration::from_millis(2 * LAG_MS) <= Instant::now() {
+                    for (name, member) in &supervisor.programs {
                         things.push(format!("the program of {name}"));
                         things.extend(member.spec.ip.iter().map(|address| format!("the address {address}")));
                     }
@@ -173,17 +181,21 @@ impl Floor {
         mut input: Input,
     ) -> Option<(Report, Duration)> {
         let (host, own) = (&mut self.hosts[node], own.upgrade()?);
-        let keeper = host.keepers.get_mut(group).filter(|keeper| keeper.news.same_channel(&own))?;
+        let supervisor = host.supervisors.get_mut(group).filter(|supervisor| supervisor.news.same_channel(&own))?;
         match (&mut input, self.planted) {
-            (Input::Gone(name), _) => (_, keeper.cell) = (keeper.programs.remove(name), None),
-            (Input::Directive(Directive { permit, .. }), Some(Planted::LongPermits)) => permit.until = permit.until + 2 * TICK,
-            (Input::Directive(Directive { permit, .. }), Some(Planted::SurvivingKeepers)) => permit.expects_restart = true,
+            (Input::Gone(name), _) => (_, supervisor.shim) = (supervisor.programs.remove(name), None),
+            (Input::Directive(Directive { service_lease, .. }), Some(Planted::LongPermits)) => {
+                service_lease.until = service_lease.until + 2 * TICK
+            }
+            (Input::Directive(Directive { service_lease, .. }), Some(Planted::SurvivingKeepers)) => {
+                service_lease.expects_restart = true
+            }
             _ => {}
         }
-        for action in keeper.core.step(host.clock.now(), input) {
+        for action in supervisor.core.step(host.clock.now(), input) {
             let (answer, longest_ms) = match action {
                 Action::Freeze | Action::Thaw => {
-                    keeper.is_frozen = action == Action::Freeze;
+                    supervisor.is_frozen = action == Action::Freeze;
                     continue;
                 }
                 Action::Start(member) if !host.has_programs && needs_program(&member.spec) => {
@@ -196,23 +208,23 @@ impl Floor {
                     self.starts += 1;
                     if member.spec.troupe.is_some() {
                         let program = Adder::new(node, self.traits, self.planted, self.rng.fork());
-                        keeper.cell = Some((Arc::new(member::Member::new(program).into()), watch::Sender::new(())));
+                        supervisor.shim = Some((Arc::new(member::Member::new(program).into()), watch::Sender::new(())));
                     }
-                    keeper.terms.insert(member.name.clone(), self.starts);
-                    keeper.programs.insert(member.name.clone(), (*member).clone());
+                    supervisor.terms.insert(member.name.clone(), self.starts);
+                    supervisor.programs.insert(member.name.clone(), (*member).clone());
                     (Input::Started(member.name), 300)
                 }
                 Action::Check(name, ..) => (Input::Checked(name, Ok(())), 100),
                 Action::Resume(name, _) => (Input::Started(name), 300),
                 Action::Readdress(name, addresses) => {
-                    keeper.programs.entry(name.clone()).and_modify(|member| member.spec.ip = addresses);
+                    supervisor.programs.entry(name.clone()).and_modify(|member| member.spec.ip = addresses);
                     (Input::Readdressed(name, Ok(())), 100)
                 }
                 Action::Reload(name, edition, ..) => (Input::Reloaded(name, edition, Ok(())), 100),
                 Action::Stop(name, _) => (Input::Gone(name), 1500),
                 Action::Kill(name) => (Input::Gone(name), 20),
                 Action::Note(..) => continue,
-                Action::Abort => return host.keepers.remove(group).and(None),
+                Action::Abort => return host.supervisors.remove(group).and(None),
             };
             let (news, delay) = (own.downgrade(), Duration::from_millis(self.rng.below(longest_ms)));
             tokio::spawn(async move {
@@ -220,7 +232,7 @@ impl Floor {
                 news.upgrade().map(|news| news.send(News::Program(answer)).is_ok())
             });
         }
-        let (report, left) = (keeper.core.report(), keeper.core.until().since(host.clock.now()));
+        let (report, left) = (supervisor.core.report(), supervisor.core.until().since(host.clock.now()));
         self.check();
         Some((report, if left.is_zero() { TICK } else { left.min(TICK) } + Duration::from_millis(1 + self.rng.below(LAG_MS))))
     }
@@ -278,12 +290,12 @@ pub(super) struct SimMachine {
 impl SimMachine {
     fn pipe(&self, group: &Name) -> Option<Pipe> {
         let ((to, mut orders), (reports, from), floor) = (mpsc::channel(1), mpsc::channel(1), self.floor.lock());
-        let keeper = floor.hosts[self.node].keepers.get(group)?;
-        let (member, mut alive) = keeper.cell.as_ref().map(|(member, alive)| (member.clone(), alive.subscribe()))?;
-        let (born, machine, group) = (keeper.programs.get(group)?.born, self.clone(), group.clone());
+        let supervisor = floor.hosts[self.node].supervisors.get(group)?;
+        let (member, mut alive) = supervisor.shim.as_ref().map(|(member, alive)| (member.clone(), alive.subscribe()))?;
+        let (born, machine, group) = (supervisor.programs.get(group)?.born, self.clone(), group.clone());
         let serve = async move {
-            reports.send(FromCell::Hello(born, None)).await.ok()?;
-            while let Some(ToCell::Order(order, may_copy)) = orders.recv().await {
+            reports.send(FromShim::Hello(born, None)).await.ok()?;
+            while let Some(ToShim::Order(order, may_copy)) = orders.recv().await {
                 let lag = Duration::from_millis(machine.floor.lock().rng.below(LAG_MS / 8));
                 sleep(lag).await;
                 while machine.is_frozen(&group) {
@@ -293,12 +305,12 @@ impl SimMachine {
                 if report.is_none() {
                     let floor = machine.floor.lock();
                     let _ = floor.hosts[machine.node]
-                        .keepers
+                        .supervisors
                         .get(&group)?
                         .news
                         .send(News::Program(Input::Exited(group.clone(), Reason::Other("has quit".into()))));
                 }
-                reports.send(FromCell::Member(report?)).await.ok()?;
+                reports.send(FromShim::Member(report?)).await.ok()?;
             }
             Some(())
         };
@@ -314,14 +326,14 @@ impl SimMachine {
 
     fn is_frozen(&self, group: &Name) -> bool {
         let host = &self.floor.lock().hosts[self.node];
-        host.frozen_until > Instant::now() || host.keepers.get(group).is_some_and(|keeper| keeper.is_frozen)
+        host.frozen_until > Instant::now() || host.supervisors.get(group).is_some_and(|supervisor| supervisor.is_frozen)
     }
 
     fn link(&self, group: &Name) -> Result<Link, String> {
         let ((directives, from_daemon), (to_daemon, reports)) = (mpsc::channel(64), mpsc::channel(64));
         let floor = self.floor.lock();
-        let keeper = floor.hosts[self.node].keepers.get(group).ok_or("it is gone")?;
-        let _ = keeper.news.send(News::Connected((to_daemon, from_daemon)));
+        let supervisor = floor.hosts[self.node].supervisors.get(group).ok_or("it is gone")?;
+        let _ = supervisor.news.send(News::Connected((to_daemon, from_daemon)));
         Ok(Link { directives, reports })
     }
 }
@@ -352,16 +364,16 @@ impl Machine for SimMachine {
     }
 
     fn leftovers(&self) -> Vec<Name> {
-        self.floor.lock().hosts[self.node].keepers.keys().cloned().collect()
+        self.floor.lock().hosts[self.node].supervisors.keys().cloned().collect()
     }
 
     fn start(&self, group: &Name) -> BoxFuture<'_, Result<Link, String>> {
         let (news, inbox) = mpsc::unbounded_channel();
         tokio::spawn(keep(self.clone(), group.clone(), news.downgrade(), inbox));
         let mut floor = self.floor.lock();
-        let core = Keeper::new(floor.hosts[self.node].clock.now());
-        let process = Process { core, news, programs: BTreeMap::new(), terms: BTreeMap::new(), cell: None, is_frozen: true };
-        if floor.hosts[self.node].keepers.insert(group.clone(), process).is_some() {
+        let core = Supervisor::new(floor.hosts[self.node].clock.now());
+        let process = Process { core, news, programs: BTreeMap::new(), terms: BTreeMap::new(), shim: None, is_frozen: true };
+        if floor.hosts[self.node].supervisors.insert(group.clone(), process).is_some() {
             floor.violation.get_or_insert(format!("n{} has two keepers for {group}", self.node + 1));
         }
         drop(floor);
@@ -373,7 +385,7 @@ impl Machine for SimMachine {
     }
 
     fn strike(&self, group: &Name) {
-        self.floor.lock().hosts[self.node].keepers.remove(group);
+        self.floor.lock().hosts[self.node].supervisors.remove(group);
     }
 
     fn clear(&self, group: &Name) -> BoxFuture<'_, bool> {

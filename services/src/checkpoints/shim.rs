@@ -1,10 +1,11 @@
-//! The messages between a daemon and a *cell*.
+//! The messages between a daemon and a *shim*.
 //!
-//! A cell is the parent of one program, and process 1 of its own namespaces. So it can checkpoint the program, and restore it with
-//! the same process ids. The keeper runs it in place of the program. The seat's daemon connects to it, and connects again after
-//! a restart.
+//! A shim is the parent of one program, and process 1 of its own namespaces. So it can checkpoint the program, and restore it
+//! with the same process ids. The supervisor runs it in place of the program. The resource group's daemon connects to it, and
+//! connects again after a restart.
 //!
-//! Invariant: a cell outlives upgrades, and journals store [`Part`]s. So these types never change, and new variants go to the end.
+//! Invariant: a shim outlives upgrades, and journals store [`Part`]s. So these types never change, and new variants go to the
+//! end.
 
 use crate::groups::catalog::Edition;
 use bytes::Bytes;
@@ -49,7 +50,7 @@ pub enum Stage {
 pub struct Commit {
     /// The state of the program.
     pub stage: Stage,
-    /// The cell's own description of the files.
+    /// The shim's own description of the files.
     pub manifest: Bytes,
     /// The fingerprints of the files that the program has mapped outside its directory, by their paths.
     pub libraries: BTreeMap<String, String>,
@@ -77,9 +78,9 @@ pub struct Part {
     pub commit: Option<Commit>,
 }
 
-/// From the daemon to the cell.
+/// From the daemon to the shim.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum ToCell {
+pub enum ToShim {
     /// Continue from this checkpoint, or else start the program. Parts follow a checkpoint, up to one with the commit.
     Begin(Option<Commit>),
     /// Write these pieces.
@@ -96,16 +97,16 @@ pub enum ToCell {
     Refused(String),
 }
 
-/// From the cell to the daemon.
+/// From the shim to the daemon.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum FromCell {
-    /// The first message: the run that the cell belongs to, and its stage unless it waits for `Begin`.
+pub enum FromShim {
+    /// The first message: the run that the shim belongs to, and its stage unless it waits for `Begin`.
     Hello(Edition, Option<Stage>),
     /// A part of a new checkpoint. The first checkpoint on each connection is whole.
     Part(Part),
     /// The program runs, but cannot be checkpointed for this reason.
     Trouble(String),
-    /// The cell has returned to a checkpoint of this stage.
+    /// The shim has returned to a checkpoint of this stage.
     Restored(Stage),
     /// A member's report on the last order.
     Member(Bytes),
@@ -113,10 +114,10 @@ pub enum FromCell {
     Begun,
 }
 
-/// A connection to a cell.
+/// A connection to a shim.
 pub struct Pipe {
     /// Dropping this closes the connection.
-    pub to: mpsc::Sender<ToCell>,
+    pub to: mpsc::Sender<ToShim>,
     /// Ends with the connection.
-    pub from: mpsc::Receiver<FromCell>,
+    pub from: mpsc::Receiver<FromShim>,
 }

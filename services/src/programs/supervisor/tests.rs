@@ -4,9 +4,9 @@ use crate::spec::Spec;
 
 const STEP: Duration = Duration::from_millis(100);
 
-/// A keeper whose programs start and end at once.
+/// A supervisor whose programs start and end at once.
 struct Bench {
-    keeper: Keeper,
+    supervisor: Supervisor,
     now: Instant,
     members: Vec<Member>,
     /// The orders without their members.
@@ -27,7 +27,7 @@ impl Bench {
         let member = |text: &&str| Member {
             name: name(text),
             edition: Edition(1),
-            gate: Gate::Open,
+            permission: RunPermission::Open,
             spec: spec.clone(),
             mount: None,
             born: Default::default(),
@@ -38,12 +38,21 @@ impl Bench {
             reload: Edition(0),
         };
         let members = names.iter().map(member).collect();
-        let (keeper, now) = (Keeper::new(Instant(0)), Instant(0));
-        Bench { keeper, now, members, rules: Orders::default(), is_calm: true, is_healthy: true, obeys: true, done: Vec::new() }
+        let (supervisor, now) = (Supervisor::new(Instant(0)), Instant(0));
+        Bench {
+            supervisor,
+            now,
+            members,
+            rules: Orders::default(),
+            is_calm: true,
+            is_healthy: true,
+            obeys: true,
+            done: Vec::new(),
+        }
     }
 
     fn step(&mut self, input: Input) {
-        for action in self.keeper.step(self.now, input) {
+        for action in self.supervisor.step(self.now, input) {
             let (word, answer) = match action {
                 Action::Start(member) => (format!("+{}", member.name), Some(Input::Started(member.name))),
                 Action::Resume(name, _) => (format!("={name}"), Some(Input::Started(name))),
@@ -62,13 +71,13 @@ impl Bench {
         }
     }
 
-    /// Lets time pass with permits. Returns the actions since the last call.
+    /// Lets time pass with service leases. Returns the actions since the last call.
     fn pass(&mut self, seconds: u32) -> String {
         for _ in 0..seconds * 10 {
             self.now = self.now + STEP;
-            let permit = Permit { until: self.now + 30 * STEP, is_calm: self.is_calm, ..Permit::default() };
+            let service_lease = ServiceLease { until: self.now + 30 * STEP, is_calm: self.is_calm, ..ServiceLease::default() };
             self.step(Input::Directive(Directive {
-                permit,
+                service_lease,
                 orders: Some(Orders { members: self.members.clone(), ..self.rules.clone() }),
             }));
         }
@@ -86,12 +95,12 @@ fn groups_start_in_order_and_stop_reversed() {
     assert_eq!(bench.pass(5), "Thaw +a +b +c");
     bench.members[1].edition = Edition(2);
     assert_eq!(bench.pass(5), "-c -b +b +c");
-    bench.members[0].gate = Gate::Wait(Reason::None);
+    bench.members[0].permission = RunPermission::Wait(Reason::None);
     bench.members.remove(1);
     assert_eq!(bench.pass(5), "-b");
-    bench.members[0].gate = Gate::Shut(Reason::None);
+    bench.members[0].permission = RunPermission::Shut(Reason::None);
     assert_eq!(bench.pass(5), "-c -a");
-    assert!(bench.keeper.report().progress.is_idle());
+    assert!(bench.supervisor.report().progress.is_idle());
 }
 
 #[test]
@@ -104,7 +113,7 @@ fn the_second_failure_ends_the_term() {
     assert_eq!(bench.pass(599), "!b +b", "the first failure has expired");
     bench.exit("b");
     assert_eq!(bench.pass(5), "!b -a");
-    assert!(bench.keeper.is_finished());
+    assert!(bench.supervisor.is_finished());
 }
 
 #[test]
@@ -139,7 +148,7 @@ fn a_shutdown_without_a_majority_ends() {
     bench.pass(2);
     bench.obeys = false;
     bench.step(Input::Leave);
-    bench.now = bench.keeper.until();
+    bench.now = bench.supervisor.until();
     bench.step(Input::Tick);
     assert_eq!(bench.pass(0), "-a Abort");
 }
@@ -161,27 +170,27 @@ fn a_bare_address_moves_at_once() {
     bench.members[0].spec.command.clear();
     bench.pass(1);
     bench.is_healthy = false;
-    assert_eq!((bench.pass(6), bench.keeper.is_finished()), ("-a".into(), true));
+    assert_eq!((bench.pass(6), bench.supervisor.is_finished()), ("-a".into(), true));
 }
 
 #[test]
 fn a_check_across_a_recovery_is_void() {
     let mut bench = Bench::new(&["a"], Some("true"));
     bench.pass(1);
-    bench.keeper.runs[0].check = Check::Running { counts: true, since: Calm::ZERO };
+    bench.supervisor.runs[0].check = Check::Running { counts: true, since: Calm::ZERO };
     for is_calm in [false, true] {
         bench.is_calm = is_calm;
         bench.pass(1);
     }
     bench.step(Input::Checked(name("a"), Err("no".into())));
-    assert_eq!(bench.keeper.runs[0].misses, 0);
+    assert_eq!(bench.supervisor.runs[0].misses, 0);
 }
 
 #[test]
-fn programs_freeze_without_a_permit() {
+fn programs_freeze_without_a_lease() {
     let mut bench = Bench::new(&["a"], None);
     bench.pass(2);
-    bench.now = bench.keeper.until();
+    bench.now = bench.supervisor.until();
     bench.exit("a");
     assert_eq!(bench.pass(0), "Freeze");
     assert_eq!(bench.pass(2), "Thaw !a +a");
@@ -195,7 +204,7 @@ fn a_deaf_program_is_killed_then_stuck() {
     bench.pass(2);
     (bench.obeys, bench.members) = (false, Vec::new());
     assert_eq!((bench.pass(30), bench.pass(11)), ("-a".into(), "!a".into()));
-    assert_eq!(bench.keeper.report().progress.members[&name("a")].state, ServiceState::Stuck);
+    assert_eq!(bench.supervisor.report().progress.members[&name("a")].state, ServiceState::Stuck);
 }
 
 #[test]
@@ -211,7 +220,7 @@ fn a_failing_follower_restarts_only_itself() {
     bench.exit("a");
     assert_eq!(bench.pass(3), "!b !a +a +b", "the leader has failed only once, and waits for no pause");
     bench.step(Input::Unreachable(name("b"), Reason::None));
-    assert_eq!((bench.pass(1), bench.keeper.is_finished()), ("-b -a".into(), true), "the node is at fault");
+    assert_eq!((bench.pass(1), bench.supervisor.is_finished()), ("-b -a".into(), true), "the node is at fault");
 }
 
 #[test]
@@ -224,7 +233,7 @@ fn a_stall_counts_against_no_service() {
     bench.pass(1);
     bench.is_healthy = false;
     assert_eq!(bench.pass(100), "");
-    assert_eq!(bench.keeper.condition(&name("a")).reason, Reason::HeldUp);
+    assert_eq!(bench.supervisor.condition(&name("a")).reason, Reason::HeldUp);
     bench.members[0].spec.dir = None;
     assert_eq!(bench.pass(8), "-a +a", "this check has waited for no file");
 }
@@ -234,7 +243,7 @@ fn each_late_start_doubles_the_time() {
     let mut bench = Bench::new(&["a"], Some("true"));
     (bench.is_healthy, bench.rules.late) = (false, [(name("a"), 3)].into());
     assert_eq!([bench.pass(479), bench.pass(2), bench.pass(958)], ["Thaw +a", "-a +a", ""]);
-    assert_eq!((bench.pass(2), bench.keeper.report().progress.failures.late[&name("a")]), ("-a".into(), 2));
+    assert_eq!((bench.pass(2), bench.supervisor.report().progress.failures.late[&name("a")]), ("-a".into(), 2));
 }
 
 #[test]
@@ -249,7 +258,7 @@ fn maintenance_neither_checks_nor_restarts() {
     };
     assert_eq!(maintain(&mut bench, true), "");
     ["a", "b"].into_iter().for_each(|name| bench.exit(name));
-    assert_eq!((bench.pass(100), bench.keeper.report().progress.failures.count), (String::new(), 0));
+    assert_eq!((bench.pass(100), bench.supervisor.report().progress.failures.count), (String::new(), 0));
     assert_eq!(maintain(&mut bench, false), "=a -b +b", "the unit may run again, by hand");
     assert_eq!([true, false].map(|is_maintained| maintain(&mut bench, is_maintained)), ["", ""]);
 }
@@ -262,7 +271,7 @@ fn checks_and_reloads_follow_the_orders() {
     assert_eq!(bench.pass(1), "Thaw +a");
     (bench.is_healthy, bench.members[0].reload) = (false, Edition(2));
     assert_eq!([bench.pass(48), bench.pass(2)], ["~a", "-a +a"]);
-    assert_eq!(bench.keeper.report().progress.reloads[&name("a")], (Edition(2), Ok(())));
+    assert_eq!(bench.supervisor.report().progress.reloads[&name("a")], (Edition(2), Ok(())));
 }
 
 #[test]
@@ -273,10 +282,10 @@ fn a_maintenance_ends_in_order() {
     }
     assert_eq!(bench.pass(2), "Thaw +a +b +c");
     bench.members.iter_mut().for_each(|member| member.is_maintained = false);
-    (bench.members[0].gate, bench.is_healthy) = (Gate::Wait(Reason::WaitsFor("x".into())), false);
+    (bench.members[0].permission, bench.is_healthy) = (RunPermission::Wait(Reason::WaitsFor("x".into())), false);
     assert_eq!(bench.pass(100), "");
-    assert_eq!(bench.keeper.condition(&name("a")).reason, Reason::WaitsFor("x".into()));
-    (bench.members[0].gate, bench.is_calm) = (Gate::Open, false);
+    assert_eq!(bench.supervisor.condition(&name("a")).reason, Reason::WaitsFor("x".into()));
+    (bench.members[0].permission, bench.is_calm) = (RunPermission::Open, false);
     assert_eq!(bench.pass(5), "");
     bench.is_calm = true;
     assert_eq!(bench.pass(5), "=a");
@@ -292,8 +301,8 @@ fn new_addresses_restart_nothing() {
     bench.members[0].spec.ip.clone_from(&one);
     assert_eq!(bench.pass(2), "@a");
     (bench.obeys, bench.members[0].spec.ip) = (false, two);
-    assert_eq!((bench.pass(2), &bench.keeper.report().progress.addresses[&name("a")]), ("@a".into(), &one));
+    assert_eq!((bench.pass(2), &bench.supervisor.report().progress.addresses[&name("a")]), ("@a".into(), &one));
     bench.obeys = true;
     bench.step(Input::Readdressed(name("a"), Err(Reason::None)));
-    assert_eq!((bench.pass(2), bench.keeper.is_finished()), ("-a".into(), true), "only another node can help");
+    assert_eq!((bench.pass(2), bench.supervisor.is_finished()), ("-a".into(), true), "only another node can help");
 }

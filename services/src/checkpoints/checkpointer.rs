@@ -1,10 +1,10 @@
-//! The daemon's tasks for the cells of a seat.
+//! The daemon's tasks for the shims of a resource group.
 //!
-//! Invariant: the tasks have ended before the seat's lock is released.
+//! Invariant: the tasks have ended before the resource group's lock is released.
 
 use super::report::{Inside, Phase};
 use crate::groups::catalog::{Edition, Service, Term};
-use crate::kind::SeatKind;
+use crate::kind::GroupKind;
 use crate::messages::{Orders, Progress, ServiceState};
 use crate::reason::Reason;
 use crate::{Name, Services, checkpoints, troupes};
@@ -16,14 +16,14 @@ use std::time::Duration;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 
-/// The pause between two attempts to reach a cell.
+/// The pause between two attempts to reach a shim.
 const ATTACH_AGAIN: Duration = Duration::from_millis(50);
 
-/// The state of each cell's program.
+/// The state of each shim's program.
 pub(crate) type Insides = BTreeMap<Name, Inside>;
 
-/// The task for one cell.
-pub(crate) struct Companion {
+/// The task for one shim.
+pub(crate) struct Checkpointer {
     pub services: Arc<Services>,
     /// As at the start of the task.
     pub service: Service,
@@ -32,7 +32,7 @@ pub(crate) struct Companion {
     insides: Arc<watch::Sender<Insides>>,
 }
 
-impl Companion {
+impl Checkpointer {
     pub(crate) fn is_held(&self) -> bool {
         crate::groups::lock::Lock::of(&self.service.group).is_held(&self.services.node, self.life)
     }
@@ -48,8 +48,8 @@ impl Companion {
         });
     }
 
-    /// Waits until the cell listens.
-    pub(crate) async fn attach(&self) -> crate::checkpoints::cell::Pipe {
+    /// Waits until the shim listens.
+    pub(crate) async fn attach(&self) -> crate::checkpoints::shim::Pipe {
         loop {
             match self.services.machine.attach(&self.service.name).await {
                 Some(pipe) => return pipe,
@@ -60,20 +60,20 @@ impl Companion {
 }
 
 /// The tasks of one term.
-pub(crate) struct Companions {
+pub(crate) struct Checkpointers {
     tasks: JoinSet<Infallible>,
     running: BTreeMap<(Name, Edition), AbortHandle>,
     pub insides: Arc<watch::Sender<Insides>>,
 }
 
-impl Companions {
-    pub(crate) fn new() -> Companions {
-        Companions { tasks: JoinSet::new(), running: BTreeMap::new(), insides: Arc::new(watch::Sender::new(Insides::new())) }
+impl Checkpointers {
+    pub(crate) fn new() -> Checkpointers {
+        Checkpointers { tasks: JoinSet::new(), running: BTreeMap::new(), insides: Arc::new(watch::Sender::new(Insides::new())) }
     }
 
-    /// Runs a task for each cell that the seat may have. A service that retires still needs its task.
+    /// Runs a task for each shim that the resource group may have. A service that retires still needs its task.
     pub(crate) fn follow(&mut self, services: &Arc<Services>, all: &[Service], (group, term, life): (&Name, Term, Incarnation)) {
-        let wanted = Vec::from_iter(all.iter().filter(|service| service.group == *group && service.has_cell()));
+        let wanted = Vec::from_iter(all.iter().filter(|service| service.group == *group && service.has_shim()));
         let is_wanted =
             |(name, born): &(Name, Edition)| wanted.iter().any(|service| (&service.name, service.born) == (name, *born));
         self.running.iter().filter(|(key, _)| !is_wanted(key)).for_each(|(_, task)| task.abort());
@@ -82,17 +82,17 @@ impl Companions {
         for service in wanted {
             self.running.entry((service.name.clone(), service.born)).or_insert_with(|| {
                 let (services, service, insides) = (services.clone(), service.clone(), self.insides.clone());
-                let companion = Companion { services, service, term, life, insides };
-                if companion.service.kind() == SeatKind::Kept {
-                    self.tasks.spawn(checkpoints::attend(companion))
+                let checkpointer = Checkpointer { services, service, term, life, insides };
+                if checkpointer.service.kind() == GroupKind::Kept {
+                    self.tasks.spawn(checkpoints::attend(checkpointer))
                 } else {
-                    self.tasks.spawn(troupes::relay(companion))
+                    self.tasks.spawn(troupes::relay(checkpointer))
                 }
             });
         }
     }
 
-    /// Completes the orders for a keeper.
+    /// Completes the orders for a supervisor.
     pub(crate) fn describe(&self, orders: &mut Orders) {
         let insides = self.insides.borrow();
         for member in orders.members.iter_mut().filter(|member| member.spec.is_kept()) {
@@ -101,7 +101,7 @@ impl Companions {
         }
     }
 
-    /// Completes a keeper's word. The keeper knows only that a cell runs.
+    /// Completes a supervisor's word. The supervisor knows only that a shim runs.
     pub(crate) fn complete(&self, progress: &mut Progress) {
         let insides = self.insides.borrow();
         for (name, born) in self.running.keys() {
