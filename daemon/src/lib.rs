@@ -5,10 +5,11 @@
 //! - [`disks`] opens the devices, and [`mounts`] serves the mounts and lets them outlive the daemon.
 //! - `monitor` serves the status page and the metrics.
 //! - [`volumes`] keeps the driver for Docker and Kubernetes running.
-//! - `units` restarts the systemd units whose programs a loss has barred.
+//! - `units` restarts the systemd units whose programs a loss has blocked.
 
 pub mod address;
 mod commands;
+mod connection_limit;
 mod consent;
 pub mod control;
 pub mod decoders;
@@ -16,7 +17,6 @@ pub mod disks;
 mod hooks;
 pub mod host;
 mod life;
-mod lobby;
 mod monitor;
 pub mod mounts;
 pub mod process;

@@ -42,7 +42,7 @@ struct Daemon {
     settings: Settings,
     /// Whether a command has asked for a stop.
     stopped: watch::Receiver<bool>,
-    /// The task that restores the mounts, replaces their holders, and restarts barred units.
+    /// The task that restores the mounts, replaces their descriptor keepers, and restarts blocked units.
     restore: AbortHandle,
 }
 

@@ -112,7 +112,7 @@ pub struct Settings {
     /// The users as whom this node runs services; `root` includes all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allow: Vec<String>,
-    /// The systemd units that the daemon restarts when a loss bars their programs.
+    /// The systemd units that the daemon restarts when a loss blocks their programs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub restart_units: Vec<UnitPattern>,
     /// The socket of the plugin for Docker; `None` for the place at which Docker looks.

@@ -2,7 +2,7 @@
 
 use daemon::control::Request;
 use daemon::control::client::{Client, NoAnswer, QUICK};
-use daemon::mounts::holder::MountHolders;
+use daemon::mounts::fd_keeper::FdKeepers;
 use daemon::process::{daemon_of, log_file};
 use daemon::settings::Settings;
 use nix::sys::signal::Signal;
@@ -117,7 +117,7 @@ pub(crate) fn start_daemon(exe: &Path, config: &Path, netns: Option<&Path>) -> O
 /// If the daemon cannot be killed, or the state directory takes no note of a loss.
 pub(crate) fn stop_daemon(settings: &Settings, limit: Duration) -> Outcome<bool> {
     let stopped = end_daemon(settings, limit);
-    let noted = MountHolders::of(settings).give_up();
+    let noted = FdKeepers::of(settings).give_up();
     // A killed program can wait for its mount until the holder has ended.
     if !Supervisors::beside(&settings.control).clear_all() {
         eprintln!("warning: a process of a service survives SIGKILL; see 'dmesg'");

@@ -272,7 +272,7 @@ pub struct MkfsOrder {
     pub copies: u8,
     /// Usable size; `None` for all free space.
     pub size_bytes: Option<u64>,
-    /// Whether to leave room on the other nodes to replace the copies of a lost one.
+    /// Whether to leave space on the other nodes to replace the copies of a lost one.
     #[serde(default)]
     pub spare: bool,
     /// Whether to take the space at once. Otherwise the size is a limit.

@@ -1,7 +1,7 @@
 //! The daemon's end of the control socket.
 
 use super::{AnswerLine, REQUEST_BYTES_MAX, Request, RequestLine, public_socket};
-use crate::lobby::{Lobby, Ticket};
+use crate::connection_limit::{ConnectionLimit, Ticket};
 use cluster::BoxFuture;
 use linux::socket::Peer;
 use node::Answers;
@@ -73,13 +73,13 @@ impl Server {
 
     /// Serves until the future is dropped.
     pub async fn run(&self, handler: Arc<impl Handler>) {
-        let mut lobby = Lobby::new(CONNECTIONS_MAX);
+        let mut connection_limit = ConnectionLimit::new(CONNECTIONS_MAX);
         let mut tasks = tokio::task::JoinSet::new();
         loop {
             while tasks.try_join_next().is_some() {}
             match self.listener.accept().await {
                 Ok((stream, _)) if !self.public && !is_privileged(&stream) => {}
-                Ok((stream, _)) => drop(tasks.spawn(serve(stream, lobby.take().await, self.public, handler.clone()))),
+                Ok((stream, _)) => drop(tasks.spawn(serve(stream, connection_limit.take().await, self.public, handler.clone()))),
                 Err(e) => {
                     tracing::warn!("cannot accept a connection on the control socket: {e}");
                     tokio::time::sleep(Duration::from_millis(100)).await;

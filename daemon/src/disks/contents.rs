@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn clearing_the_end_leaves_nothing() {
+    async fn zeroing_the_end_leaves_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("disk");
         let file = File::create(&path).unwrap();

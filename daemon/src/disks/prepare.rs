@@ -129,12 +129,12 @@ pub async fn check(wanted: &Wanted, tell: &Tell, judge: impl Fn(&Label) -> Verdi
     Ok(Candidate { path: stable_name(path), device, geometry, made })
 }
 
-/// The layout of a disk, if it has room for data.
+/// The layout of a disk, if it has space for data.
 fn usable(blocks: u64) -> Option<Geometry> {
     Geometry::for_disk(blocks).filter(|geometry| geometry.data_blocks >= u64::from(REGION_BLOCKS))
 }
 
-/// The size of the smallest disk that has room for data.
+/// The size of the smallest disk that has space for data.
 fn least() -> u64 {
     (1..1024).map(|mib| mib << 20).find(|bytes| usable(bytes / BLOCK_SIZE as u64).is_some()).unwrap_or(0)
 }

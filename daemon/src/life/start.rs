@@ -7,7 +7,7 @@ use crate::control::server::Server;
 use crate::disks::open::{Opened, open_all};
 use crate::host::Machine;
 use crate::mounts::descriptors::Named;
-use crate::mounts::holder::MountHolders;
+use crate::mounts::fd_keeper::FdKeepers;
 use crate::mounts::restart::{Handed, Inherited};
 use crate::mounts::{Held, Mounts, loss_notes};
 use crate::process::{Process, pid_files};
@@ -40,7 +40,7 @@ struct Left {
     held: Vec<Held>,
     opens: BTreeMap<String, Opens>,
     had_locks: bool,
-    had_seats: bool,
+    had_resource_groups: bool,
 }
 
 /// Returns `None` if a signal has ended the wait for the address or the disks.
@@ -56,15 +56,15 @@ pub(super) async fn start(
     // The lock of the state directory keeps a second daemon out.
     let state = state::open(&settings.state_dir).context(|| "cannot use the state directory".into())?;
     write_pid(&settings);
-    let (holders, listen) = (MountHolders::of(&settings), settings.address()?);
+    let (fd_keepers, listen) = (FdKeepers::of(&settings), settings.address()?);
     let (held, opened) = tokio::select! {
         biased;
         _ = signals.terminate.recv() => return Ok(None),
         _ = signals.interrupt.recv() => return Ok(None),
         opened = async {
-            // This wait can be endless, and `hold_s` counts only until the daemon has found the holders.
-            wait_for_address(listen, holders.exist()).await?;
-            let held = tokio::task::block_in_place(|| Held::find(&holders, &handed));
+            // This wait can be endless, and `hold_s` counts only until the daemon has found the descriptor keepers.
+            wait_for_address(listen, fd_keepers.exist()).await?;
+            let held = tokio::task::block_in_place(|| Held::find(&fd_keepers, &handed));
             let opened = open_all(&settings, state.identity.cluster, !handed.is_empty() || !held.is_empty()).await;
             Outcome::Ok((held, opened))
         } => opened?,
@@ -75,12 +75,12 @@ pub(super) async fn start(
         held,
         opens,
         had_locks: locks.objects().next().is_some(),
-        had_seats: services::has_resource_groups(&locks),
+        had_resource_groups: services::has_resource_groups(&locks),
     };
     let running = join_cluster(state, &settings, listen, &opened).await?;
     let node = start_node(config, &settings, commit, &running, opened, (locks, open_files), &left.held).await?;
     keep_up(&node, &settings, &running);
-    let mounts = Mounts::new(node.clone(), &settings, holders);
+    let mounts = Mounts::new(node.clone(), &settings, fd_keepers);
     let commands = commands(&node, mounts, config, &settings, &running, listen.ip(), sockets);
     run_hooks(&commands, &running);
     let (server, stopped) = (Server::bind(&settings.control)?, commands.stop.subscribe());
@@ -109,10 +109,10 @@ fn write_pid(settings: &Settings) {
 }
 
 /// Waits until this machine has the address to listen on. After a power failure, machines start before the network switches
-/// between them, and have no address until the switches run. With `has_holders`, the daemon gives up in any case. The holders then
-/// limit the time that programs wait, and systemd starts the next daemon, which reads the settings again.
-async fn wait_for_address(listen: SocketAddr, has_holders: bool) -> Outcome<()> {
-    let patience = if is_started_by_systemd() && !has_holders { None } else { Some(FOR_COMMANDS) };
+/// between them, and have no address until the switches run. With `has_fd_keepers`, the daemon gives up in any case. The
+/// descriptor keepers then limit the time that programs wait, and systemd starts the next daemon, which reads the settings again.
+async fn wait_for_address(listen: SocketAddr, has_fd_keepers: bool) -> Outcome<()> {
+    let patience = if is_started_by_systemd() && !has_fd_keepers { None } else { Some(FOR_COMMANDS) };
     let mut waited = Duration::ZERO;
     while !has_address(listen.ip()) {
         if waited.is_zero() {
@@ -233,22 +233,26 @@ fn join_tokens(running: Arc<Running>) -> JoinTokens {
     })
 }
 
-/// Resumes the services and the mounts in the background, and then restarts the barred units.
-fn restore(commands: &Commands, settings: &Settings, Left { handed, held, opens, had_locks, had_seats }: Left) -> AbortHandle {
+/// Resumes the services and the mounts in the background, and then restarts the blocked units.
+fn restore(
+    commands: &Commands,
+    settings: &Settings,
+    Left { handed, held, opens, had_locks, had_resource_groups }: Left,
+) -> AbortHandle {
     let (mounts, services, calls) = (commands.mounts.clone(), commands.services.clone(), commands.node.sld().calls().clone());
-    mounts.note_holders(&handed, &held);
-    let restarts = units::restart_barred(settings.clone(), mounts.blocklist.clone(), commands.node.events().clone());
+    mounts.note_fd_keepers(&handed, &held);
+    let restarts = units::restart_blocked(settings.clone(), mounts.blocklist.clone(), commands.node.events().clone());
     let task = tokio::spawn(async move {
         // Programs wait in the kernel meanwhile, where nothing else can see them.
         let restoring = Box::pin(async {
-            services.resume(had_seats).await;
+            services.resume(had_resource_groups).await;
             mounts.restore(handed, opens, had_locks, held).await;
         });
         let resuming = async {
             calls.watch("resume the mounts", None, restoring).await;
             restarts.await;
         };
-        tokio::join!(resuming, mounts.replace_holders())
+        tokio::join!(resuming, mounts.replace_fd_keepers())
     });
     task.abort_handle()
 }

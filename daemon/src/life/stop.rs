@@ -20,7 +20,7 @@ const END_TIME_MAX: Duration = Duration::from_secs(270);
 /// How long hooks and other nodes get to hear of a loss before the daemon exits.
 const LAST_NEWS_MAX: Duration = Duration::from_secs(4);
 /// How long closing the connections may take.
-const FAREWELL_MAX: Duration = Duration::from_secs(3);
+const LEAVE_TIME_MAX: Duration = Duration::from_secs(3);
 
 impl Daemon {
     pub(super) async fn stop(&self, cause: Cause) -> Outcome<()> {
@@ -41,10 +41,10 @@ impl Daemon {
         let told = *node.events().newest().borrow();
         let has_lost = written.tell_lost(node).await;
         loss_notes::save_at_last(node, &self.settings).await;
-        // Until here, the holders would have told of a crash during the last flush.
+        // Until here, the descriptor keepers would have told of a crash during the last flush.
         // After a failed start, they keep the mounts for the next daemon.
         if !matches!(cause, Cause::Failed(_)) || mounts.leave_untouched().await.is_none() {
-            mounts.holders.dismiss();
+            mounts.fd_keepers.dismiss();
         }
         if has_lost {
             self.tell_of_loss(&node.events().since(told)).await;
@@ -53,7 +53,7 @@ impl Daemon {
             // The connections close after this, and only then does the cluster consider this node gone.
             put_aside(&self.commands.config, &self.settings)?;
         }
-        if tokio::time::timeout(FAREWELL_MAX, self.running.shutdown()).await.is_err() {
+        if tokio::time::timeout(LEAVE_TIME_MAX, self.running.shutdown()).await.is_err() {
             tracing::warn!("the connections did not close in time, and pulsard stops without waiting for them");
         }
         for file in pid_files(&self.settings) {

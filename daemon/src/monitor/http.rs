@@ -1,7 +1,7 @@
 //! A read-only HTTP server, with one request for each connection. It limits the number, size and duration of requests.
 
 use super::Monitor;
-use crate::lobby::{Lobby, Ticket};
+use crate::connection_limit::{ConnectionLimit, Ticket};
 use bytes::BytesMut;
 use services::http::{self, Head};
 use std::io;
@@ -31,12 +31,12 @@ const READ_ONLY: Refusal = ("405 Method Not Allowed", "This server is read-only.
 /// Serves until the future is dropped. `local` says that the listener is for this machine only.
 pub(super) async fn serve(listener: TcpListener, local: bool, monitor: Arc<Monitor>) {
     let mut connections = JoinSet::new();
-    let mut lobby = Lobby::new(CONNECTIONS_MAX);
+    let mut connection_limit = ConnectionLimit::new(CONNECTIONS_MAX);
     loop {
         while connections.try_join_next().is_some() {}
         match listener.accept().await {
             Ok((stream, _)) => {
-                let ticket = lobby.take().await;
+                let ticket = connection_limit.take().await;
                 connections.spawn(timeout(CONNECTION_TIME_MAX, answer(stream, ticket, local, monitor.clone())));
             }
             Err(e) => {

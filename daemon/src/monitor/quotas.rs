@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - At most one reading of a file system runs, and the next begins [`FRESH`] after its end. No reading runs without a reader.
-//! - A reading outlives its reader, so a large ledger still gets read. A file system that hangs delays no other.
+//! - A reading outlives its reader, so a large quota file still gets read. A file system that hangs delays no other.
 
 use cluster::FsId;
 use linux::socket::Peer;

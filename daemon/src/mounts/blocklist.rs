@@ -2,7 +2,7 @@
 //!
 //! Invariant: only a thread of its own searches, because a read in `/proc` can wait for a mount. The reports get the last result.
 
-use crate::units::{self, Sightings};
+use crate::units::{self, BlockedUnits};
 use fuse::Server;
 use node::report::losses::{BlockReason, BlockedProgram, Blocklist};
 use node::report::names::show_name;
@@ -22,9 +22,9 @@ const REFUSAL: Duration = Duration::from_secs(60);
 /// The maximum number of such groups.
 const REFUSED_MAX: usize = 4096;
 
-/// The bars of all mounts.
+/// The blocks of all mounts.
 #[derive(Default)]
-pub(crate) struct MountBars {
+pub(crate) struct MountBlocklist {
     /// The servers of the mounts, each with the name under which it reports losses.
     servers: Mutex<Vec<(String, Weak<Server>)>>,
     found: Mutex<Found>,
@@ -37,15 +37,15 @@ struct Found {
     programs: BTreeMap<String, Vec<Blocked>>,
     /// The time of the last refusal, by file system and control group.
     refused: BTreeMap<(String, String), Duration>,
-    sightings: Sightings,
-    /// When the newest of the finished searches began, or an administrator lifted the bars.
+    blocked_units: BlockedUnits,
+    /// When the newest of the finished searches began, or an administrator lifted the blocks.
     as_of: Duration,
 }
 
 /// A program with its control group.
 type Blocked = (BlockedProgram, Option<String>);
 
-impl MountBars {
+impl MountBlocklist {
     pub(super) fn add(&self, fs: &str, server: &Arc<Server>) {
         let mut servers = self.servers.lock();
         servers.retain(|(_, server)| server.strong_count() > 0);
@@ -58,17 +58,17 @@ impl MountBars {
 
     /// A mount has reported a loss, or has inherited the losses of the previous daemon. Returns at once.
     pub(super) fn lost(&self) {
-        self.found.lock().sightings.lost_at = units::now();
+        self.found.lock().blocked_units.lost_at = units::now();
         self.has_lost.notify_one();
     }
 
-    /// The units that had barred processes since the last call.
-    pub(crate) fn take_sightings(&self) -> Sightings {
-        let sightings = &mut self.found.lock().sightings;
-        Sightings { lost_at: sightings.lost_at, units: std::mem::take(&mut sightings.units) }
+    /// The units that had blocked processes since the last call.
+    pub(crate) fn take_sightings(&self) -> BlockedUnits {
+        let blocked_units = &mut self.found.lock().blocked_units;
+        BlockedUnits { lost_at: blocked_units.lost_at, units: std::mem::take(&mut blocked_units.units) }
     }
 
-    /// The barred processes, and the control groups that have got a refusal lately.
+    /// The blocked processes, and the control groups that have got a refusal lately.
     pub(super) fn broken(&self) -> (Vec<BrokenProgram>, Vec<RefusedGroup>) {
         let (found, now, mut programs) = (self.found.lock(), units::now(), Vec::new());
         for (fs, blocked) in &found.programs {
@@ -101,7 +101,7 @@ impl MountBars {
                 programs.entry(fs).or_default().extend(server.blocked().into_iter().map(describe));
             }
             let mut found = self.found.lock();
-            groups.iter().filter_map(|(_, group)| units::unit_of(group)).for_each(|unit| found.sightings.add(unit));
+            groups.iter().filter_map(|(_, group)| units::unit_of(group)).for_each(|unit| found.blocked_units.add(unit));
             found.refused.retain(|_, at| begun.saturating_sub(*at) < REFUSAL);
             let free_space = REFUSED_MAX.saturating_sub(found.refused.len());
             found.refused.extend(groups.into_iter().take(free_space).map(|group| (group, begun)));
@@ -116,7 +116,11 @@ impl Found {
         if begun < self.as_of {
             return;
         }
-        programs.values().flatten().filter_map(|(program, _)| program.unit.as_ref()).for_each(|unit| self.sightings.add(unit));
+        programs
+            .values()
+            .flatten()
+            .filter_map(|(program, _)| program.unit.as_ref())
+            .for_each(|unit| self.blocked_units.add(unit));
         for programs in programs.values_mut() {
             programs.sort_by_key(|(program, _)| (program.pid, !program.was_refused, program.reason));
             programs.dedup_by_key(|(program, _)| program.pid);
@@ -150,7 +154,7 @@ fn old_group(pid: u32) -> Option<String> {
     all.lines().find_map(|line| line.split_once(':')?.1.strip_prefix("pids:")).filter(|path| *path != "/").map(str::to_owned)
 }
 
-impl Blocklist for MountBars {
+impl Blocklist for MountBlocklist {
     fn blocked(&self, fs: &str) -> Vec<BlockedProgram> {
         self.found.lock().programs.get(fs).into_iter().flatten().map(|(program, _)| program.clone()).collect()
     }
@@ -159,7 +163,7 @@ impl Blocklist for MountBars {
         self.servers().iter().for_each(|(_, server)| server.unblock_programs());
         let mut found = self.found.lock();
         found.replace(units::now(), BTreeMap::new());
-        found.sightings.units.clear();
+        found.blocked_units.units.clear();
         found.refused.clear();
     }
 }

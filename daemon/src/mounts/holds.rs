@@ -1,8 +1,9 @@
-//! Gives each served mount a holder, and replaces a holder that has ended.
+//! Gives each served mount a descriptor keeper, and replaces a descriptor keeper that has ended.
 //!
-//! Invariant: a mount never has two holders, and never one with an outdated ledger while the daemon takes its requests.
+//! Invariant: a mount never has two descriptor keepers, and never one with an outdated mount state while the daemon takes its
+//! requests.
 
-use super::holder::{MountHolder, NAME, Parcel};
+use super::fd_keeper::{FdKeeper, MountFds, NAME};
 use super::{Mounts, Remembered};
 use fuse::MountState;
 use node::report::events::Kind;
@@ -14,23 +15,23 @@ use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 use tokio::task::block_in_place;
 
-/// How often the daemon looks at its holders.
+/// How often the daemon looks at its descriptor keepers.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Tells the ledgers of this daemon from those of earlier ones.
+/// Tells the mount states of this daemon from those of earlier ones.
 static SIGNATURE: LazyLock<u64> = LazyLock::new(crate::host::wall_ns);
 
-/// The holder of a served mount, and all that another one would need.
+/// The descriptor keeper of a served mount, and all that another one would need.
 pub(crate) struct Hold {
     mounted: Remembered,
     fuse: OwnedFd,
     mount_state: Arc<MountState>,
-    pub(super) holder: Option<MountHolder>,
-    /// Whether the last look has missed the holder.
+    pub(super) fd_keeper: Option<FdKeeper>,
+    /// Whether the last look has missed the descriptor keeper.
     is_missed: bool,
 }
 
-/// While this exists, no mount begins to take requests, and no holder starts. The key is the mount's number.
+/// While this exists, no mount begins to take requests, and no descriptor keeper starts. The key is the mount's number.
 pub(crate) type Holds = OwnedMutexGuard<BTreeMap<u64, Hold>>;
 
 impl Mounts {
@@ -38,17 +39,18 @@ impl Mounts {
         self.holds.clone().lock_owned().await
     }
 
-    /// Keeps a mount's holder after a crash. A restart starts another one, from the new program. The mount also works without one.
+    /// Keeps a mount's descriptor keeper after a crash. A restart starts another one, from the new program. The mount also works
+    /// without one.
     pub(super) fn hold(
         &self,
         mounted: &Remembered,
         fuse: OwnedFd,
         mount_state: Arc<MountState>,
-        holder: Option<MountHolder>,
+        fd_keeper: Option<FdKeeper>,
         has_crashed: bool,
     ) -> Hold {
         mount_state.sign(*SIGNATURE);
-        let mut hold = Hold { mounted: mounted.clone(), fuse, mount_state, holder, is_missed: false };
+        let mut hold = Hold { mounted: mounted.clone(), fuse, mount_state, fd_keeper, is_missed: false };
         if !has_crashed && let Err(e) = self.renew(&mut hold) {
             self.report_unheld(&hold, &e);
         }
@@ -56,17 +58,17 @@ impl Mounts {
     }
 
     fn renew(&self, hold: &mut Hold) -> io::Result<()> {
-        // The slow step comes first, so that the mount is without a holder only for a moment.
-        let mount_state = hold.mount_state.share().filter(|_| self.holders.are_wanted());
-        let started = mount_state.map(|mount_state| (block_in_place(|| self.holders.start()), mount_state));
-        if let Some(previous) = hold.holder.take() {
-            self.holders.retire(previous.process());
+        // The slow step comes first, so that the mount is without a descriptor keeper only for a moment.
+        let mount_state = hold.mount_state.share().filter(|_| self.fd_keepers.are_wanted());
+        let started = mount_state.map(|mount_state| (block_in_place(|| self.fd_keepers.start()), mount_state));
+        if let Some(previous) = hold.fd_keeper.take() {
+            self.fd_keepers.retire(previous.process());
         }
-        let Some((holder, mount_state)) = started else { return Ok(()) };
-        let (holder, parcel) =
-            (holder?, Parcel { fuse: hold.fuse.try_clone()?, mount_state, label: serde_json::to_vec(&hold.mounted)? });
-        block_in_place(|| holder.give(&parcel)).inspect_err(|_| self.holders.retire(holder.process()))?;
-        hold.holder = Some(holder);
+        let Some((fd_keeper, mount_state)) = started else { return Ok(()) };
+        let (fd_keeper, mount_fds) =
+            (fd_keeper?, MountFds { fuse: hold.fuse.try_clone()?, mount_state, label: serde_json::to_vec(&hold.mounted)? });
+        block_in_place(|| fd_keeper.give(&mount_fds)).inspect_err(|_| self.fd_keepers.retire(fd_keeper.process()))?;
+        hold.fd_keeper = Some(fd_keeper);
         Ok(())
     }
 
@@ -76,20 +78,20 @@ impl Mounts {
         self.events().add(Kind::Mount, true, text);
     }
 
-    /// Replaces the holders that end. Never returns.
-    pub(crate) async fn replace_holders(&self) {
+    /// Replaces the descriptor keepers that end. Never returns.
+    pub(crate) async fn replace_fd_keepers(&self) {
         loop {
             tokio::time::sleep(LOOK).await;
             for hold in self.holds().await.values_mut() {
-                let is_missing = hold.holder.as_ref().is_none_or(|holder| !self.holders.has(holder));
-                // Commands end the holders just before the daemon, so it takes two looks to miss one.
+                let is_missing = hold.fd_keeper.as_ref().is_none_or(|fd_keeper| !self.fd_keepers.has(fd_keeper));
+                // Commands end the descriptor keepers just before the daemon, so it takes two looks to miss one.
                 let was_missed = std::mem::replace(&mut hold.is_missed, is_missing);
                 if !(is_missing && was_missed) {
                     continue;
                 }
-                let had_one = hold.holder.is_some();
+                let had_one = hold.fd_keeper.is_some();
                 match self.renew(hold) {
-                    Ok(()) if hold.holder.is_some() => {
+                    Ok(()) if hold.fd_keeper.is_some() => {
                         hold.is_missed = false;
                         let text = format!("{} had lost its {NAME}, and has a new one", hold.mounted.dir.display());
                         self.events().add(Kind::Mount, false, text);
@@ -101,10 +103,10 @@ impl Mounts {
         }
     }
 
-    /// Keeps all mounts with their holders, if this daemon has served none yet. It can then end without any loss.
+    /// Keeps all mounts with their descriptor keepers, if this daemon has served none yet. It can then end without any loss.
     pub(crate) async fn leave_untouched(&self) -> Option<Holds> {
         let holds = self.holds().await;
         let state = self.state.lock();
-        (state.came_with_holders && state.next == 0).then_some(holds)
+        (state.came_with_fd_keepers && state.next == 0).then_some(holds)
     }
 }

@@ -1,10 +1,11 @@
 //! The notes of losses in the state directory.
 //!
-//! Only the daemon writes the node's record of losses. While none runs, a holder or a command that learns of a loss leaves a *note*.
-//! The next daemon moves the notes into its record. A daemon that cannot write the record before it stops leaves notes beside its socket.
+//! Only the daemon writes the node's record of losses. While none runs, a descriptor keeper or a command that learns of a loss
+//! leaves a *note*. The next daemon moves the notes into its record. A daemon that cannot write the record before it stops leaves
+//! notes beside its socket.
 
 use super::Remembered;
-use super::holder::Parcel;
+use super::fd_keeper::MountFds;
 use crate::host::wall_ns;
 use crate::settings::{Settings, write_atomically};
 use fuse::MountState;
@@ -45,17 +46,17 @@ impl Note {
         Note::new(&wall_ns().to_string(), Loss { time_ms: now_ms(), cause, ..Loss::default() })
     }
 
-    /// The loss that the ledger of a crashed daemon shows, if any.
-    pub(crate) fn of(parcel: &Parcel) -> Option<Note> {
-        let mounted = serde_json::from_slice::<Remembered>(&parcel.label);
-        let (Ok(mounted), Ok(mount_state)) = (mounted, MountState::open(parcel.mount_state.as_fd())) else {
+    /// The loss that the mount state of a crashed daemon shows, if any.
+    pub(crate) fn of(mount_fds: &MountFds) -> Option<Note> {
+        let mounted = serde_json::from_slice::<Remembered>(&mount_fds.label);
+        let (Ok(mounted), Ok(mount_state)) = (mounted, MountState::open(mount_fds.mount_state.as_fd())) else {
             return Some(Note::unbounded(Cause::Crash));
         };
         let unsaved = mount_state.unsaved();
         let file =
             |(ino, generation): (&u64, &Option<u64>)| LostFile { inode: *ino, generation: *generation, ..LostFile::default() };
         let loss = Loss::of(now_ms(), Cause::Crash, &mounted.fs, unsaved.iter().map(file).collect());
-        // A daemon crashes only once, and all its ledgers of a file system have the same inodes.
+        // A daemon crashes only once, and all its mount states of a file system have the same inodes.
         let identity = format!("{} {} {:?}", mounted.fs, mount_state.signature(), unsaved.keys());
         (!unsaved.is_empty()).then(|| Note::new(&identity, loss))
     }
@@ -102,7 +103,7 @@ pub fn stored(settings: &Settings) -> Vec<Loss> {
     record.own().cloned().collect()
 }
 
-/// This directory usually lies in memory, so it has room when the state directory has none.
+/// This directory usually lies in memory, so it has space when the state directory has none.
 fn spare_dir(settings: &Settings) -> PathBuf {
     settings.control.with_extension("spare")
 }
@@ -114,7 +115,7 @@ fn leave_spare_notes(settings: &Settings, losses: Vec<Loss>) -> io::Result<()> {
     missing.try_for_each(|loss| Note::new(&loss.time_ms.to_string(), loss).leave(&spare_dir(settings)))
 }
 
-/// Gives a node the losses of earlier daemons. `held` come from the ledgers of the mount holders.
+/// Gives a node the losses of earlier daemons. `held` come from the mount states of the mount descriptor keepers.
 pub(crate) async fn hand_to(node: &Arc<Node>, settings: &Settings, name: &str, held: Vec<Note>) {
     let (files, left): (Vec<_>, Vec<_>) = read_notes(settings).into_iter().unzip();
     let remove = move || files.into_iter().for_each(|file| drop(std::fs::remove_file(file)));

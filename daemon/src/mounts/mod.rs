@@ -2,7 +2,7 @@
 //!
 //! Invariant: the daemon never unmounts. However it exits, its mounts stay and return errors (`ENOTCONN`) until the next daemon
 //! replaces them. Otherwise programs would write into the directories below. Users unmount, with `umount` or [`take_away`].
-//! A `restart` hands the mounts over alive, and after a `crash` their holders keep them alive.
+//! A `restart` hands the mounts over alive, and after a `crash` their descriptor keepers keep them alive.
 
 pub mod anchor;
 pub mod attacher;
@@ -11,7 +11,7 @@ mod blocklist;
 mod broken;
 mod crash;
 pub(crate) mod descriptors;
-pub mod holder;
+pub mod fd_keeper;
 mod holds;
 mod inner;
 pub mod loss_notes;
@@ -26,7 +26,7 @@ pub mod table;
 pub mod utab;
 mod writable;
 
-pub(crate) use blocklist::MountBars;
+pub(crate) use blocklist::MountBlocklist;
 pub(super) use crash::Held;
 pub(super) use record::Record;
 pub use record::{are_left, take_away};
@@ -34,8 +34,8 @@ pub use source::Source;
 
 use crate::settings::{LOCKS_PER_USER, Settings};
 use cluster::{FsId, VecMap};
+use fd_keeper::FdKeepers;
 use fuse::Server;
-use holder::MountHolders;
 use node::Node;
 use node::report::events::EventLog;
 use node::report::status::MountInfo;
@@ -49,7 +49,7 @@ use std::sync::Arc;
 /// The mounts of this daemon.
 pub struct Mounts {
     node: Arc<Node>,
-    pub(super) holders: MountHolders,
+    pub(super) fd_keepers: FdKeepers,
     locks_per_user: usize,
     supervisors: services::shell::Supervisors,
     file: PathBuf,
@@ -58,7 +58,7 @@ pub struct Mounts {
     state: Mutex<State>,
     holds: Arc<tokio::sync::Mutex<BTreeMap<u64, holds::Hold>>>,
     servers: tokio::sync::Mutex<VecMap<FsId, Arc<Server>>>,
-    pub(crate) blocklist: Arc<MountBars>,
+    pub(crate) blocklist: Arc<MountBlocklist>,
     detached: Mutex<writable::Detached>,
 }
 
@@ -72,20 +72,20 @@ struct State {
     /// Whether the daemon has tried to take over or replace each mount of its predecessor.
     has_restored: bool,
     handover_failures: Vec<String>,
-    /// Whether the previous daemon has left live mounts, and each of them has a holder.
-    came_with_holders: bool,
+    /// Whether the previous daemon has left live mounts, and each of them has a descriptor keeper.
+    came_with_fd_keepers: bool,
     stopping: bool,
 }
 
 impl Mounts {
     /// Starts without mounts. The record is kept in the state directory.
-    pub fn new(node: Arc<Node>, settings: &Settings, holders: MountHolders) -> Arc<Mounts> {
-        let blocklist = Arc::new(MountBars::default());
-        node.set_blocklist(Arc::<MountBars>::downgrade(&blocklist));
+    pub fn new(node: Arc<Node>, settings: &Settings, fd_keepers: FdKeepers) -> Arc<Mounts> {
+        let blocklist = Arc::new(MountBlocklist::default());
+        node.set_blocklist(Arc::<MountBlocklist>::downgrade(&blocklist));
         node.spawn(blocklist.clone().follow());
         Arc::new(Mounts {
             node,
-            holders,
+            fd_keepers,
             locks_per_user: settings.locks_per_user.map_or(LOCKS_PER_USER, u32::from) as usize,
             supervisors: services::shell::Supervisors::beside(&settings.control),
             file: record::file(&settings.state_dir),

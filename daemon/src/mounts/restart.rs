@@ -3,12 +3,13 @@
 //! Invariants:
 //! - Until the last step, any failure lets the mounts continue under this daemon.
 //! - The next daemon gets the mounts only if everything that programs have written is durable.
-//! - The holders stay until the next daemon serves the mounts. So a start that fails acts like a crash that loses nothing.
+//! - The descriptor keepers stay until the next daemon serves the mounts. So a start that fails acts like a crash that loses
+//!   nothing.
 //!
 //! Excludes: pausing one mount (`fuse`), passing descriptors (`descriptors`).
 
 use super::descriptors::Named;
-use super::holder::MountHolder;
+use super::fd_keeper::FdKeeper;
 use super::holds::Holds;
 use super::serve::Session;
 use super::{Mounts, Remembered, descriptors};
@@ -34,8 +35,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The version of the hand-over, with everything in it. Version 1 passes no holders, and version 2 no ledgers. In
-/// version 3 the ledgers have no names. Version 5 appends the unanswered requests.
+/// The version of the hand-over, with everything in it. Version 1 passes no descriptor keepers, and version 2 no mount states. In
+/// version 3 the mount states have no names. Version 5 appends the unanswered requests.
 const VERSION: u8 = 5;
 /// The version that the release before this one inherits.
 const PREVIOUS: u8 = 4;
@@ -71,15 +72,15 @@ pub(crate) struct Handed {
 struct Passing {
     mounted: Remembered,
     paused: Paused,
-    /// The name of its holder, and the connection to it.
-    holder: Option<(String, OwnedFd)>,
+    /// The name of its descriptor keeper, and the connection to it.
+    fd_keeper: Option<(String, OwnedFd)>,
 }
 
 /// Everything that the next daemon needs. The mounts wait until this is dropped.
 pub(crate) struct Handover {
     fds: Named,
     /// Whether the mounts survive without these descriptors.
-    has_holders: bool,
+    has_fd_keepers: bool,
     _paused: Vec<Paused>,
     _holds: Holds,
     _services: Option<(Restarting, PausedClients)>,
@@ -100,8 +101,8 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
     let mut fds = descriptors::take_inherited();
     // The descriptor of a mount has the name `listed-N` instead if the state has its unanswered requests.
     for (_, fuse) in fds.iter().filter(|(name, _)| name.starts_with("mount-")) {
-        // Whatever fails later, the holder then knows that no daemon has begun these requests. A mount that is gone still needs
-        // its session, which releases its files and locks.
+        // Whatever fails later, the descriptor keeper then knows that no daemon has begun these requests. A mount that is gone
+        // still needs its session, which releases its files and locks.
         let _ = fuse::requeue(fuse);
     }
     let mut take = |is_wanted: &dyn Fn(&str) -> bool| fds.iter().position(|(name, _)| is_wanted(name)).map(|at| fds.remove(at));
@@ -117,11 +118,11 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
         if *version > PREVIOUS {
             unanswered = postcard::from_bytes(rest).map_err(io::Error::other)?;
         }
-        let with_ledger = |(number, (mounted, saved_mount))| {
+        let with_mount_state = |(number, (mounted, saved_mount))| {
             let (_, mount_state) = take(&|name| name == format!("ledger-{number}")).ok_or_else(missing)?;
             Ok((mounted, (MountState::open(mount_state.as_fd())?, saved_mount)))
         };
-        (locks, opens, mounts.into_iter().enumerate().map(with_ledger).collect::<io::Result<Vec<_>>>()?)
+        (locks, opens, mounts.into_iter().enumerate().map(with_mount_state).collect::<io::Result<Vec<_>>>()?)
     } else {
         let (Saved::<OldTables> { locks, opens, mounts }, rest) = postcard::take_from_bytes(body).map_err(io::Error::other)?;
         // Version 1 has no appendices.
@@ -131,14 +132,14 @@ pub(crate) fn inherit() -> io::Result<Inherited> {
     };
     let (mut mounts, mut unanswered) = (Vec::new(), unanswered.into_iter());
     for (number, (mounted, (mount_state, saved_mount))) in saved.into_iter().enumerate() {
-        let (mount, holder) = ([format!("mount-{number}"), format!("listed-{number}")], format!("holder-{number}-"));
+        let (mount, fd_keeper) = ([format!("mount-{number}"), format!("listed-{number}")], format!("holder-{number}-"));
         let (_, fuse) = take(&|name| mount.iter().any(|mount| name == mount)).ok_or_else(missing)?;
-        let holder =
-            take(&|name| name.starts_with(&holder)).and_then(|(name, fd)| MountHolder::inherit(&name[holder.len()..], fd));
+        let fd_keeper =
+            take(&|name| name.starts_with(&fd_keeper)).and_then(|(name, fd)| FdKeeper::inherit(&name[fd_keeper.len()..], fd));
         let predecessor = Some(InheritedMount::after_restart(&mount_state, saved_mount, unanswered.next().unwrap_or_default())?);
         mounts.push(Handed {
             mounted,
-            session: Session { fuse, predecessor, mount_state: mount_state.into(), holder, hidden_root: None },
+            session: Session { fuse, predecessor, mount_state: mount_state.into(), fd_keeper, hidden_root: None },
         });
     }
     Ok(Inherited { locks, opens, mounts, sockets: fds })
@@ -175,10 +176,11 @@ impl Mounts {
         live.sort_by(|(_, (a, _)), (_, (b, _))| a.dir.cmp(&b.dir));
         for (id, (mounted, handle)) in live.into_iter().rev() {
             let what = || format!("cannot hand over {}", mounted.dir.display());
-            let holder = holds.get(&id).and_then(|hold| hold.holder.as_ref()).filter(|holder| self.holders.has(holder));
-            let (holder, paused) =
-                (holder.map(MountHolder::share).transpose().context(what)?, handle.pause().await.context(what)?);
-            passing.insert(0, Passing { mounted, paused, holder });
+            let fd_keeper =
+                holds.get(&id).and_then(|hold| hold.fd_keeper.as_ref()).filter(|fd_keeper| self.fd_keepers.has(fd_keeper));
+            let (fd_keeper, paused) =
+                (fd_keeper.map(FdKeeper::share).transpose().context(what)?, handle.pause().await.context(what)?);
+            passing.insert(0, Passing { mounted, paused, fd_keeper });
         }
         Ok((passing, holds))
     }
@@ -210,14 +212,14 @@ impl Commands {
     }
 
     /// Leaves the mounts to systemd, and ends this process. Returns only if that fails. This restart cannot be refused, so the
-    /// holders get the mounts if the next daemon cannot take them.
+    /// descriptor keepers get the mounts if the next daemon cannot take them.
     pub(crate) async fn leave_to_systemd(&self) -> Outcome<std::convert::Infallible> {
         let successor = successor().await;
         let handover = self.hand_over(true, successor.as_ref().map_or(VERSION, |(_, version)| *version)).await?;
         match successor {
             Ok(_) => descriptors::store(&handover.fds).context(|| "cannot pass the mounts to systemd".into())?,
             // In systemd's store, nothing would limit the time that programs wait.
-            Err(e) if handover.has_holders => tracing::warn!("the mounts stay with their holders, as after a crash: {e}"),
+            Err(e) if handover.has_fd_keepers => tracing::warn!("the mounts stay with their holders, as after a crash: {e}"),
             Err(e) => return Err(e),
         }
         std::process::exit(0)
@@ -231,7 +233,7 @@ impl Commands {
         // Wrong settings may be what keeps this daemon out of its cluster, so this restart needs no majority.
         if let Some(holds) = self.mounts.leave_untouched().await {
             tracing::info!("pulsard is restarting, and leaves its mounts with their holders");
-            return Ok(Handover { fds: Named::new(), has_holders: true, _paused: Vec::new(), _holds: holds, _services: None });
+            return Ok(Handover { fds: Named::new(), has_fd_keepers: true, _paused: Vec::new(), _holds: holds, _services: None });
         }
         let late = || Failure::new("this node cannot finish its programs' requests now; see 'pulsar status'");
         // Programs keep running while most of their data reaches the disks.
@@ -268,14 +270,14 @@ impl Commands {
         self.node.announce(Notice::Restarting(cluster.local())).await;
         cluster.view().wait_for(|view| view.recovered == Layer::Fs).await.context(what)?;
         let (mut saved, mut fds) = (Saved { locks: self.node.locks().0.save_locks(), opens, mounts: Vec::new() }, Named::new());
-        let (has_holders, mut all_paused) = (passing.iter().all(|mount| mount.holder.is_some()), Vec::new());
+        let (has_fd_keepers, mut all_paused) = (passing.iter().all(|mount| mount.fd_keeper.is_some()), Vec::new());
         let mut requests = Vec::new();
-        for (number, Passing { mounted, paused, holder }) in passing.into_iter().enumerate() {
+        for (number, Passing { mounted, paused, fd_keeper }) in passing.into_iter().enumerate() {
             let Passed { fuse, mount_state, saved_mount, unanswered } = paused.save(version > PREVIOUS).context(what)?;
             let name = if unanswered.is_some() { "listed" } else { "mount" };
             requests.push(unanswered.unwrap_or_default());
             fds.extend([(format!("{name}-{number}"), fuse), (format!("ledger-{number}"), mount_state)]);
-            fds.extend(holder.map(|(name, socket)| (format!("holder-{number}-{name}"), socket)));
+            fds.extend(fd_keeper.map(|(name, socket)| (format!("holder-{number}-{name}"), socket)));
             saved.mounts.push((mounted, saved_mount));
             all_paused.push(paused);
         }
@@ -287,6 +289,6 @@ impl Commands {
         fds.push(("state".into(), file.into()));
         fds.extend(sockets);
         tracing::info!("pulsard is restarting, and keeps its mounts");
-        Ok(Handover { fds, has_holders, _paused: all_paused, _holds: holds, _services: Some(services) })
+        Ok(Handover { fds, has_fd_keepers, _paused: all_paused, _holds: holds, _services: Some(services) })
     }
 }

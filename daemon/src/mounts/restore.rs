@@ -4,7 +4,7 @@
 //! leaves that place alone. It recognizes a dead mount by its device number. A newer mount of the same file system may have the
 //! same number, so a mount request removes the old entry.
 
-use super::holder::MountHolder;
+use super::fd_keeper::FdKeeper;
 use super::restart::Handed;
 use super::serve::Session;
 use super::{Held, Mounts, Record, Remembered, attacher, inner, table, utab};
@@ -42,13 +42,13 @@ impl Mounts {
         self.serve(&mounted.fs, &mounted.dir, mounted.options, session).await
     }
 
-    /// Notes whether holders have all that the previous daemon has left. Call this before any wait for the cluster.
-    pub(crate) fn note_holders(&self, handed: &[Handed], held: &[Held]) {
-        self.state.lock().came_with_holders =
-            handed.len() + held.len() > 0 && handed.iter().all(|mount| mount.session.holder.is_some());
+    /// Notes whether descriptor keepers have all that the previous daemon has left. Call this before any wait for the cluster.
+    pub(crate) fn note_fd_keepers(&self, handed: &[Handed], held: &[Held]) {
+        self.state.lock().came_with_fd_keepers =
+            handed.len() + held.len() > 0 && handed.iter().all(|mount| mount.session.fd_keeper.is_some());
     }
 
-    /// Continues the mounts that the previous daemon has handed over or left to holders, and replaces its other ones.
+    /// Continues the mounts that the previous daemon has handed over or left to descriptor keepers, and replaces its other ones.
     pub(crate) async fn restore(
         self: &Arc<Self>,
         handed: Vec<Handed>,
@@ -60,13 +60,13 @@ impl Mounts {
         self.state.lock().missing = record.mounts;
         for mount in handed {
             let (dir, opens) = (mount.mounted.dir.clone(), opens.remove(mount.mounted.source().fs));
-            let holder = mount.session.holder.as_ref().map(MountHolder::process);
+            let fd_keeper = mount.session.fd_keeper.as_ref().map(FdKeeper::process);
             if let Err(e) = self.resume(mount, opens).await {
-                holder.into_iter().for_each(|holder| self.holders.retire(holder));
+                fd_keeper.into_iter().for_each(|fd_keeper| self.fd_keepers.retire(fd_keeper));
                 self.note_failed_handover(format!("cannot take over the mount on {}: {e}", dir.display()));
             }
         }
-        // An administrator may have acknowledged a loss while the bars were on their way.
+        // An administrator may have acknowledged a loss while the blocks were on their way.
         self.node.unblock_programs();
         if had_locks && !self.node.locks().0.has_inherited() {
             let text = "the cluster did not wait for this node, so its file locks are lost; restart the programs that held them";

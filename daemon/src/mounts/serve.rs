@@ -1,6 +1,6 @@
 //! Serves a mount, from the kernel's connection to the end of its session.
 
-use super::holder::MountHolder;
+use super::fd_keeper::FdKeeper;
 use super::{Mounts, Remembered, Source, crash, stop, table};
 use cluster::config::{Level, SnapshotPoint, Work};
 use fs::FileSystem;
@@ -19,7 +19,7 @@ use std::time::Duration;
 
 /// How long the kernel may take to start the session of a mount.
 const GREETING: Duration = Duration::from_secs(10);
-/// How long a mount that continues waits for the search of its barred programs.
+/// How long a mount that continues waits for the search of its blocked programs.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(1);
 /// The delay before the daemon restores a mount whose session failed.
 const AGAIN: Duration = Duration::from_secs(1);
@@ -29,8 +29,8 @@ pub(super) struct Session {
     pub fuse: OwnedFd,
     pub predecessor: Option<InheritedMount>,
     pub mount_state: Arc<MountState>,
-    /// The holder that a previous daemon has started. It keeps the mount if this daemon fails to start.
-    pub holder: Option<MountHolder>,
+    /// The descriptor keeper that a previous daemon has started. It keeps the mount if this daemon fails to start.
+    pub fd_keeper: Option<FdKeeper>,
     /// For a new mount that another process has yet to put on its directory.
     pub hidden_root: Option<HiddenRoot>,
 }
@@ -40,7 +40,7 @@ impl Session {
         let mount_state =
             MountState::create().inspect_err(|e| tracing::warn!("a mount will survive no restart and no crash: {e}"));
         let (mount_state, hidden_root) = (Arc::new(mount_state.unwrap_or_default()), is_detached.then(HiddenRoot::default));
-        Session { fuse, predecessor: None, mount_state, holder: None, hidden_root }
+        Session { fuse, predecessor: None, mount_state, fd_keeper: None, hidden_root }
     }
 }
 
@@ -117,8 +117,8 @@ impl Mounts {
         };
         let serve = self.serve_options(self.node.sld().disk(fs_id), dir, &options, &session, pinned)?;
         let serve = ServeOptions { is_read_only: services::is_reserved(source.fs), ..serve };
-        let Session { fuse, predecessor, mount_state, holder, hidden_root } = session;
-        let for_holder = fuse.try_clone().context(what)?;
+        let Session { fuse, predecessor, mount_state, fd_keeper, hidden_root } = session;
+        let for_fd_keeper = fuse.try_clone().context(what)?;
         let has_crashed = predecessor.as_ref().is_some_and(InheritedMount::is_of_crash);
         let (continues, opens_devices) = (predecessor.is_some(), serve.opens_devices.clone());
         let (handle, delay) = server.resume(fuse, serve, predecessor).context(what)?;
@@ -143,7 +143,7 @@ impl Mounts {
             until_attached(fs, dir, &hidden_root, &handle).await?;
         }
         let mounted = Remembered::find(fs, dir, options)?;
-        let hold = self.hold(&mounted, for_holder, mount_state.clone(), holder, has_crashed);
+        let hold = self.hold(&mounted, for_fd_keeper, mount_state.clone(), fd_keeper, has_crashed);
         let id = self.add(mounted, handle.clone());
         holds.insert(id, hold);
         drop((delay, holds));
@@ -214,8 +214,8 @@ impl Mounts {
     ) {
         let failure = handle.ended().await;
         let Some(this) = this.upgrade() else { return };
-        let holder = this.holds().await.remove(&id).and_then(|hold| hold.holder);
-        tokio::spawn(crash::release_when_saved(holder, fs, mount_state));
+        let fd_keeper = this.holds().await.remove(&id).and_then(|hold| hold.fd_keeper);
+        tokio::spawn(crash::release_when_saved(fd_keeper, fs, mount_state));
         let gone = {
             let mut state = this.state.lock();
             let gone = if state.stopping { None } else { state.live.remove(&id) };

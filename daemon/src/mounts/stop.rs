@@ -14,7 +14,7 @@ pub(super) const ENDING: Duration = Duration::from_secs(3);
 impl Mounts {
     /// Stops serving all mounts, and leaves them in place.
     pub async fn stop(&self) {
-        // A holder that is starting just now must exist before the daemon ends them all.
+        // A descriptor keeper that is starting just now must exist before the daemon ends them all.
         drop(self.holds().await);
         let live: Vec<_> = {
             let mut state = self.state.lock();
@@ -68,11 +68,11 @@ pub(super) async fn end(dir: &Path, device: Option<&String>, handle: Arc<Served>
     if !is_seen(dir, device) {
         return tracing::warn!("cannot find the mount on {}: pulsard serves it until it exits", dir.display());
     }
-    let cut = {
+    let abort = {
         let handle = handle.clone();
         tokio::task::spawn_blocking(move || handle.unmount(Unmount::Keep))
     };
-    if !matches!(tokio::time::timeout(ENDING, cut).await, Ok(Ok(Ok(())))) {
+    if !matches!(tokio::time::timeout(ENDING, abort).await, Ok(Ok(Ok(())))) {
         tracing::warn!("cannot stop serving {} cleanly: pulsard serves it until it exits", dir.display());
     }
     let _ = tokio::time::timeout(ENDING, handle.ended()).await;

@@ -63,13 +63,13 @@ fn without_disk(text: &str, disk: &Path) -> Option<String> {
         if is_inline(&text, entry) {
             let rest = text.get(end..)?;
             let end = text.len() - rest.trim_start().strip_prefix(',').unwrap_or(rest).len();
-            cut(&mut text, start..end)?;
+            remove_span(&mut text, start..end)?;
         } else {
             let value = entry.get_ref().path.span();
             let pair = line_start(&text, value.start)?..value.end;
-            cut(&mut text, pair)?;
+            remove_span(&mut text, pair)?;
             let heading = start..start + text.get(start..)?.find("]]")? + 2;
-            cut(&mut text, heading)?;
+            remove_span(&mut text, heading)?;
         }
     }
     Some(text)
@@ -84,7 +84,7 @@ fn line_start(text: &str, at: usize) -> Option<usize> {
 }
 
 /// Removes a part of the text, and its line if nothing else is on it.
-fn cut(text: &mut String, part: Range<usize>) -> Option<()> {
+fn remove_span(text: &mut String, part: Range<usize>) -> Option<()> {
     let start = line_start(text, part.start)?;
     let end = text.get(part.end..)?.find('\n').map_or(text.len(), |at| part.end + at + 1);
     let is_alone = text[start..part.start].trim().is_empty() && text[part.end..end].trim().is_empty();

@@ -49,8 +49,8 @@ pub(crate) const READER_GONE: &str = "the receiver has gone";
 const TELL_EVERY: Duration = Duration::from_millis(250);
 
 /// How often a replica tries to take a snapshot of a whole state, and its pause between two tries.
-const CUTS_MAX: u32 = 30;
-const CUT_PAUSE: Duration = Duration::from_secs(10);
+const SNAPSHOT_TRIES_MAX: u32 = 30;
+const SNAPSHOT_PAUSE: Duration = Duration::from_secs(10);
 
 /// A request about streams. `fs` is the name of a file system.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -267,13 +267,13 @@ impl Opened {
 
     /// Takes a snapshot whose name has a prefix and the time. A replica waits for a whole state, so that it passes no other on.
     async fn take_dated(&self, prefix: &str, origin: Origin) -> Outcome<Snapshot> {
-        for _ in 0..CUTS_MAX {
+        for _ in 0..SNAPSHOT_TRIES_MAX {
             let taken = self.take(&format!("{prefix}-{}", name_at(now(&self.node))), origin.clone(), None).await?;
             if self.is_between_streams(&taken).await? {
                 return Ok(taken);
             }
             self.delete([&taken].into_iter()).await?;
-            tokio::time::sleep(CUT_PAUSE).await;
+            tokio::time::sleep(SNAPSHOT_PAUSE).await;
         }
         Err(Failure::new("this replica stays in the middle of a stream from its own source"))
     }
@@ -337,7 +337,7 @@ impl Commands {
                 report(TransferReport::Verified(Box::pin(self.verify_now(&open(fs).await?, target, meter)).await?))
             }
             Order::Repair { fs, target } => {
-                Box::pin(self.replicate_now(&open(fs).await?, target, run::Urge::Repair, meter)).await.map(Answer::done)
+                Box::pin(self.replicate_now(&open(fs).await?, target, run::Trigger::Repair, meter)).await.map(Answer::done)
             }
             Order::Locate { fs, snapshot, path } => report(TransferReport::Scope(open(fs).await?.locate(snapshot, path).await?)),
             Order::Restore { fs, order } => {
@@ -355,8 +355,8 @@ impl Commands {
             Order::Roles => self.node.until_member().await.and_then(|()| report(TransferReport::Roles(role::roles(&self.node)))),
             Order::Remove { fs, target } => self.remove_replica(&open(fs).await?, target).await.map(Answer::done),
             Order::Run { fs, target, force } => {
-                let urge = if *force { run::Urge::Force } else { run::Urge::Command };
-                self.replicate_now(&open(fs).await?, target, urge, meter).await.map(Answer::done)
+                let trigger = if *force { run::Trigger::Force } else { run::Trigger::Command };
+                self.replicate_now(&open(fs).await?, target, trigger, meter).await.map(Answer::done)
             }
             Order::Status => {
                 self.node.until_member().await.and_then(|()| report(TransferReport::Replicas(replicas::status(&self.node))))

@@ -7,7 +7,7 @@
 //! Excludes: the judgement of a target's report (`trial`), and the runs (`replicas`).
 
 use super::link::Link;
-use super::run::{NEEDS_STAGING, Urge, reads_steps};
+use super::run::{NEEDS_STAGING, Trigger, reads_steps};
 use super::trial::Pair;
 use super::{Address, Meter, Opened, now};
 use crate::commands::Commands;
@@ -284,7 +284,7 @@ impl Commands {
         }
         self.node.require(Level::SNAPSHOTS).await?;
         // The timetable must not begin the first run, if that is a special one.
-        let task_lock = if wish.start == Start::Plain { None } else { Some(fs.wait_for_turn(&target, meter).await?) };
+        let task_lock = if wish.start == Start::Plain { None } else { Some(fs.wait_for_task_lock(&target, meter).await?) };
         route.record_consent(&settings)?;
         let every = duration(replica.every);
         if self.node.config().level >= Level::HOLDS {
@@ -293,8 +293,8 @@ impl Commands {
             fs.change(SnapshotCommand::Replicate(target.clone(), Some(replica))).await?;
         }
         if task_lock.is_some() {
-            let urge = if wish.start == Start::Adopt { Urge::Repair } else { Urge::Force };
-            notes.push(Box::pin(self.replicate(fs, &target, urge, meter)).await?);
+            let trigger = if wish.start == Start::Adopt { Trigger::Repair } else { Trigger::Force };
+            notes.push(Box::pin(self.replicate(fs, &target, trigger, meter)).await?);
         }
         if address.is_remote() {
             meter.set("asking the other nodes", 0, 0);
@@ -331,7 +331,7 @@ impl Commands {
         let mut lines =
             vec![format!("{0} is a replica: programs can only read it, until 'pulsar replicate promote {0}'", fs.name)];
         for target in fs.snapshots().replicas.keys() {
-            let last_run = Box::pin(self.replicate_now(fs, target, Urge::Command, meter)).await;
+            let last_run = Box::pin(self.replicate_now(fs, target, Trigger::Command, meter)).await;
             lines.push(last_run.unwrap_or_else(|why| format!("its last changes stay here: {why}")));
         }
         Ok(lines.join("\n"))

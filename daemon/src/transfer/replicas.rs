@@ -5,7 +5,7 @@
 //! - A due run that fails or cannot start leaves its reason in the configuration, and an event.
 
 use super::orders::{DAY_S, dir_of};
-use super::run::{Receipt, RunOptions, Runner, Urge};
+use super::run::{Receipt, RunOptions, Runner, Trigger};
 use super::{Meter, Opened, now};
 use crate::commands::Commands;
 use crate::settings::Settings;
@@ -94,7 +94,7 @@ impl Opened {
         tokens.context(|| "cannot start the replication".into())
     }
 
-    pub(super) async fn wait_for_turn(&self, target: &str, meter: &Meter) -> Outcome<sld::TokenSet> {
+    pub(super) async fn wait_for_task_lock(&self, target: &str, meter: &Meter) -> Outcome<sld::TokenSet> {
         loop {
             if let Some(task_lock) = self.task_lock(target).await? {
                 return Ok(task_lock);
@@ -116,7 +116,13 @@ impl Opened {
 
 impl Commands {
     /// Prepares a run, if this node may carry it out.
-    pub(super) fn runner<'a>(&'a self, fs: &'a Opened, target: &'a str, urge: Urge, meter: &'a Meter) -> Outcome<Runner<'a>> {
+    pub(super) fn runner<'a>(
+        &'a self,
+        fs: &'a Opened,
+        target: &'a str,
+        trigger: Trigger,
+        meter: &'a Meter,
+    ) -> Outcome<Runner<'a>> {
         let (orders, settings) = (fs.replica(target)?, Settings::load(&self.config)?);
         let (route, (replica, options)) = (fs.route(target, &orders), orders);
         let (link, is_own) = (self.link(&route)?, replica.node == self.node.cluster().local());
@@ -128,7 +134,7 @@ impl Commands {
         }
         let (dir, ReplicaOptions { exclude, in_place, rate, .. }) = (dir_of(&options), options);
         let options = RunOptions { dir, exclude: Exclusions::new(&exclude).map_err(Failure::new)?, in_place };
-        Ok(Runner { fs, target, link, rate, replica, urge, options, meter })
+        Ok(Runner { fs, target, link, rate, replica, trigger, options, meter })
     }
 
     /// Records why a run has failed. Returns the failure for a user.
@@ -150,8 +156,8 @@ impl Commands {
     }
 
     /// Carries out a run, and records its result. The caller has the target's token.
-    pub(super) async fn replicate(&self, fs: &Opened, target: &str, urge: Urge, meter: &Meter) -> Outcome<String> {
-        let (runner, mut views) = (self.runner(fs, target, urge, meter)?, self.node.cluster().view());
+    pub(super) async fn replicate(&self, fs: &Opened, target: &str, trigger: Trigger, meter: &Meter) -> Outcome<String> {
+        let (runner, mut views) = (self.runner(fs, target, trigger, meter)?, self.node.cluster().view());
         let before = Health::of(&fs.snapshots(), target, &runner.replica, now(&self.node));
         let result = tokio::select! {
             biased;
@@ -177,15 +183,15 @@ impl Commands {
         Ok(text)
     }
 
-    pub(super) async fn replicate_now(&self, fs: &Opened, target: &str, urge: Urge, meter: &Meter) -> Outcome<String> {
-        self.runner(fs, target, urge, meter)?;
-        let _lock = fs.wait_for_turn(target, meter).await?;
-        self.replicate(fs, target, urge, meter).await
+    pub(super) async fn replicate_now(&self, fs: &Opened, target: &str, trigger: Trigger, meter: &Meter) -> Outcome<String> {
+        self.runner(fs, target, trigger, meter)?;
+        let _lock = fs.wait_for_task_lock(target, meter).await?;
+        self.replicate(fs, target, trigger, meter).await
     }
 
     /// Compares a copy with its snapshot, and records what differs.
     pub(super) async fn verify_now(&self, fs: &Opened, target: &str, meter: &Meter) -> Outcome<Flaws> {
-        let (runner, _lock) = (self.runner(fs, target, Urge::Command, meter)?, fs.wait_for_turn(target, meter).await?);
+        let (runner, _lock) = (self.runner(fs, target, Trigger::Command, meter)?, fs.wait_for_task_lock(target, meter).await?);
         let flaws =
             runner.verify().await.map_err(|why| Failure::new(format!("cannot compare {target} with {}: {why}", fs.name)))?;
         fs.record_flaws(target, &flaws).await.map(|_| flaws)
@@ -198,9 +204,9 @@ impl Commands {
         };
         let _lock = fs.task_lock(target).await?.ok_or_else(|| Failure::new("another run has not ended"))?;
         let ((replica, ReplicaOptions { at, .. }), now) = (fs.replica(target)?, now(&self.node));
-        let why = match self.runner(&fs, target, Urge::Timetable, &meter).map(drop) {
+        let why = match self.runner(&fs, target, Trigger::Timetable, &meter).map(drop) {
             _ if due_in(&replica, at.as_ref(), now) > 0 => return Ok(()),
-            Ok(()) => return self.replicate(&fs, target, Urge::Timetable, &meter).await.map(drop),
+            Ok(()) => return self.replicate(&fs, target, Trigger::Timetable, &meter).await.map(drop),
             Err(why) if replica.node == self.node.cluster().local() => why,
             // A node that may take over has had an interval for its own run, and its failure says more.
             Err(why) if !is_overdue(&replica, at.as_ref(), now) || replica.failure.stopped_by.is_some() => return Err(why),

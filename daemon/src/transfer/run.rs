@@ -32,7 +32,7 @@ pub(super) const NEEDS_STAGING: &str = "exclusions and comparisons need version 
 
 /// Why a run begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Urge {
+pub(super) enum Trigger {
     Timetable,
     Command,
     Force,
@@ -46,7 +46,7 @@ pub(super) struct RunOptions {
     /// The directory of the source that the target stands for.
     pub(super) dir: fs::transfer::record::Path,
     pub(super) exclude: Exclusions,
-    /// Whether a run changes the copy while its data arrives, and so needs no room to stage.
+    /// Whether a run changes the copy while its data arrives, and so needs no space to stage.
     pub(super) in_place: bool,
 }
 
@@ -96,19 +96,19 @@ pub(super) fn reads_steps(target: &TargetReport) -> bool {
 }
 
 /// Whether a run gives up a partial stream. A first stream can hold the work of weeks, so it stays unless it cannot end.
-fn gives_up(own: &Snapshots, partial: &PartialStream, urge: Urge) -> bool {
+fn gives_up(own: &Snapshots, partial: &PartialStream, trigger: Trigger) -> bool {
     let has = |id: &SnapshotId| own.shown().any(|snapshot| hex(&snapshot.title.uuid) == id.uuid);
     let is_cheap = partial.from.is_some() || partial.is_full;
-    match urge {
+    match trigger {
         _ if !partial.from.iter().chain([&partial.to]).all(has) => true,
-        Urge::Timetable | Urge::Command => false,
-        Urge::Force => is_cheap,
-        Urge::Repair => is_cheap || !partial.is_staged,
+        Trigger::Timetable | Trigger::Command => false,
+        Trigger::Force => is_cheap,
+        Trigger::Repair => is_cheap || !partial.is_staged,
     }
 }
 
 /// The progress of a run.
-struct Course {
+struct RunProgress {
     run: Run,
     report: TargetReport,
     warnings: Vec<String>,
@@ -128,7 +128,7 @@ pub(super) struct Runner<'a> {
     /// The limit on the stream, in bytes a second.
     pub(super) rate: Option<u64>,
     pub(super) replica: Replica,
-    pub(super) urge: Urge,
+    pub(super) trigger: Trigger,
     pub(super) options: RunOptions,
     pub(super) meter: &'a Meter,
 }
@@ -139,15 +139,15 @@ impl Runner<'_> {
         Box::pin(self.fs.forget_misfits(&mut report, &self.options.dir)).await.map(|_| report)
     }
 
-    async fn begin(&self) -> Outcome<Course> {
+    async fn begin(&self) -> Outcome<RunProgress> {
         self.meter.set("asking the target", 0, 0);
         let report = self.accept(self.link.state().await?).await?;
         self.fs.judge(&report, |pair| pair.check_role())?;
-        Ok(Course { run: Run::default(), report, warnings: Vec::new() })
+        Ok(RunProgress { run: Run::default(), report, warnings: Vec::new() })
     }
 
     fn plan(&self, report: &TargetReport) -> Outcome<Plan> {
-        plan(&self.fs.snapshots(), report, self.replica.last.is_some(), self.urge == Urge::Force)
+        plan(&self.fs.snapshots(), report, self.replica.last.is_some(), self.trigger == Trigger::Force)
     }
 
     async fn wants(&self, report: &TargetReport) -> Outcome<Wants> {
@@ -158,7 +158,7 @@ impl Runner<'_> {
     }
 
     async fn take_snapshot(&self) -> Outcome<Snapshot> {
-        if self.urge == Urge::Timetable {
+        if self.trigger == Trigger::Timetable {
             self.require_space().await?;
         }
         self.meter.set("taking a snapshot", 0, 0);
@@ -181,9 +181,9 @@ impl Runner<'_> {
         Stream { from, to, scope: Scope { dir: self.options.dir.clone(), only: None }, position: 0, steps }
     }
 
-    async fn send(&self, course: &mut Course, stream: &Stream) -> Outcome<()> {
+    async fn send(&self, course: &mut RunProgress, stream: &Stream) -> Outcome<()> {
         let began = Instant::now();
-        let receiver = self.link.receiver(if self.urge == Urge::Force { &["--json", "--force"] } else { &["--json"] });
+        let receiver = self.link.receiver(if self.trigger == Trigger::Force { &["--json", "--force"] } else { &["--json"] });
         let feed = |input| self.fs.send(stream, Paced::new(input, self.rate), STALL_TIME_MAX, self.meter);
         let (bytes, printed) = Box::pin(converse(receiver, END_TIME_MAX, feed)).await?;
         (course.run.bytes, course.run.seconds) = (course.run.bytes + bytes, course.run.seconds + began.elapsed().as_secs());
@@ -192,7 +192,7 @@ impl Runner<'_> {
     }
 
     /// Sends changes, and records them as a further part of a run.
-    async fn deliver(&self, course: &mut Course, stream: &Stream) -> Outcome<()> {
+    async fn deliver(&self, course: &mut RunProgress, stream: &Stream) -> Outcome<()> {
         self.send(course, stream).await?;
         // The status must not call the copy whole while it waits for a further stream.
         self.fs.record_flaws(self.target, &course.report.flaws).await?;
@@ -211,7 +211,7 @@ impl Runner<'_> {
     /// Lets the target compare itself with a snapshot. If it has that one, its own exclusions count.
     async fn compare(
         &self,
-        course: &mut Course,
+        course: &mut RunProgress,
         (with, is_common): (&Snapshot, bool),
         how: Comparison,
         lacks: Lacks,
@@ -255,9 +255,9 @@ impl Runner<'_> {
     }
 
     /// Ends the stream that the target has in part, one way or the other.
-    async fn end_partial(&self, course: &mut Course) -> Outcome<()> {
+    async fn end_partial(&self, course: &mut RunProgress) -> Outcome<()> {
         let Some(partial) = course.report.partial.clone() else { return Ok(()) };
-        if reads_steps(&course.report) && gives_up(&self.fs.snapshots(), &partial, self.urge) {
+        if reads_steps(&course.report) && gives_up(&self.fs.snapshots(), &partial, self.trigger) {
             return self.accept(self.link.drop_partial().await?).await.map(|report| course.report = report);
         }
         if let Plan::Resume(from, to, position) = self.plan(&course.report)? {
@@ -269,7 +269,7 @@ impl Runner<'_> {
     }
 
     /// Finds the snapshot from which the next stream starts, and what the target lacks of it.
-    async fn survey(&self, course: &mut Course, repairs: bool) -> Outcome<(Option<Snapshot>, Lacks)> {
+    async fn survey(&self, course: &mut RunProgress, repairs: bool) -> Outcome<(Option<Snapshot>, Lacks)> {
         let (report, wants) = (&course.report, self.wants(&course.report).await?);
         let common = match self.common(report) {
             _ if report.is_torn && report.compared.is_none() => None,
@@ -297,12 +297,12 @@ impl Runner<'_> {
     /// Brings the target up to date, and sends what it finds missing.
     pub(super) async fn run(&self) -> Outcome<(Run, Receipt)> {
         let mut course = self.begin().await?;
-        if !reads_steps(&course.report) && (self.urge == Urge::Repair || self.options.exclude != Exclusions::default()) {
+        if !reads_steps(&course.report) && (self.trigger == Trigger::Repair || self.options.exclude != Exclusions::default()) {
             bail!("{NEEDS_STAGING}");
         }
         Box::pin(self.end_partial(&mut course)).await?;
         for round in 0..ROUNDS_MAX {
-            let (common, lacks) = Box::pin(self.survey(&mut course, self.urge == Urge::Repair && round == 0)).await?;
+            let (common, lacks) = Box::pin(self.survey(&mut course, self.trigger == Trigger::Repair && round == 0)).await?;
             // The stream of the last failed run may still be on its way.
             self.release(common.as_ref(), 1).await?;
             let stream = self.stream(&course.report, common, self.take_snapshot().await?, lacks);
@@ -311,7 +311,7 @@ impl Runner<'_> {
                 break;
             }
         }
-        let Course { run, report: TargetReport { has_gaps, flaws, .. }, mut warnings } = course;
+        let RunProgress { run, report: TargetReport { has_gaps, flaws, .. }, mut warnings } = course;
         warnings.extend(flaws.first_skipped.first().map(|first| format!("the first skipped file is {first}")));
         Ok((run, Receipt { has_gaps, flaws, warnings: warnings.join("; ") }))
     }
@@ -368,7 +368,7 @@ mod tests {
         let drops = |from: Option<u8>, to, is_full| {
             let partial =
                 PartialStream { from: from.map(id), to: id(to), position: 7, version: Some(2), is_staged: true, is_full };
-            [Urge::Timetable, Urge::Force].map(|urge| gives_up(&own, &partial, urge))
+            [Trigger::Timetable, Trigger::Force].map(|trigger| gives_up(&own, &partial, trigger))
         };
         assert_eq!([drops(None, 0, false), drops(None, 0, true)], [[false, false], [false, true]]);
         assert_eq!([drops(Some(0), 0, false), drops(Some(0), 9, false)], [[false, true], [true, true]]);

@@ -116,7 +116,7 @@ impl Opened {
                 self.take(&subject.to.name, origin, Some(subject.to.uuid)).await?
             }
         };
-        // Programs may have written before the cut, so the snapshot must not keep the source's identity.
+        // Programs may have written before the snapshot point, so the snapshot must not keep the source's identity.
         if taken.has_arrived_whole() && self.snapshots().sites.role == Some(Role::Promoted) {
             let all = self.snapshots();
             self.delete(all.in_this_role().filter(|own| own.number == taken.number)).await?;

@@ -1,4 +1,4 @@
-//! Restarts the systemd units whose programs a loss has barred, if the setting `restart_units` names them.
+//! Restarts the systemd units whose programs a loss has blocked, if the setting `restart_units` names them.
 //!
 //! - `rules` says which units the daemon must leave alone.
 //! - `restarts` takes each of the others from its kill to its start.
@@ -7,7 +7,7 @@
 mod restarts;
 mod rules;
 
-use crate::mounts::MountBars;
+use crate::mounts::MountBlocklist;
 use crate::settings::{Settings, write_atomically};
 use nix::time::{ClockId, clock_gettime};
 use node::report::events::{EventLog, Kind};
@@ -23,16 +23,16 @@ const STEP: Duration = Duration::from_millis(500);
 /// The maximum number of units that the daemon looks at after one loss.
 const UNITS_MAX: usize = 4096;
 
-/// The units that had barred processes.
+/// The units that had blocked processes.
 #[derive(Debug, Default)]
-pub(crate) struct Sightings {
+pub(crate) struct BlockedUnits {
     /// The time of the newest loss.
     pub lost_at: Duration,
     /// Each unit with the time of the newest loss before its sighting. A run that has begun later has seen no lost data.
     pub units: BTreeMap<String, Duration>,
 }
 
-impl Sightings {
+impl BlockedUnits {
     pub(crate) fn add(&mut self, unit: &str) {
         if self.units.len() < UNITS_MAX {
             self.units.insert(unit.to_owned(), self.lost_at);
@@ -88,8 +88,8 @@ impl Systemd for Machine {
     }
 }
 
-/// Restarts barred units until the daemon stops. Returns at once if the settings name none.
-pub(crate) async fn restart_barred(settings: Settings, blocklist: Arc<MountBars>, events: Arc<EventLog>) {
+/// Restarts blocked units until the daemon stops. Returns at once if the settings name none.
+pub(crate) async fn restart_blocked(settings: Settings, blocklist: Arc<MountBlocklist>, events: Arc<EventLog>) {
     if settings.restart_units.is_empty() || obstacle().is_some() {
         return;
     }
@@ -98,7 +98,7 @@ pub(crate) async fn restart_barred(settings: Settings, blocklist: Arc<MountBars>
     let mut noted: BTreeMap<String, Duration> =
         std::fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
     let mut restarts = Restarts::new(settings.restart_units);
-    restarts.add(Sightings { lost_at: Duration::ZERO, units: noted.clone() });
+    restarts.add(BlockedUnits { lost_at: Duration::ZERO, units: noted.clone() });
     loop {
         restarts.add(blocklist.take_sightings());
         if restarts.is_busy() || !noted.is_empty() {

@@ -1,4 +1,4 @@
-//! Takes each barred unit from its kill to its start.
+//! Takes each blocked unit from its kill to its start.
 //!
 //! Invariants:
 //! - A unit gets SIGKILL and no orderly stop, in which a database would write a checkpoint from old pages.
@@ -7,7 +7,7 @@
 //! - A unit that an administrator has stopped stays stopped.
 
 use super::rules::objection;
-use super::{Sightings, UNITS_MAX, unit_of};
+use super::{BlockedUnits, UNITS_MAX, unit_of};
 use crate::settings::UnitPattern;
 use services::shell::Properties;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +32,7 @@ pub(super) trait Systemd {
 
 #[derive(Clone, Debug)]
 enum Stage {
-    /// The unit had a barred process.
+    /// The unit had a blocked process.
     Seen,
     /// The run with this id must end. The group is `None` if the daemon has nothing to kill.
     Ending {
@@ -47,7 +47,7 @@ type News = Vec<(bool, String)>;
 
 pub(super) struct Restarts {
     patterns: Vec<UnitPattern>,
-    /// See [`Sightings::lost_at`].
+    /// See [`BlockedUnits::lost_at`].
     lost_at: Duration,
     /// Each unit with its stage, and the time at which that began. The first stage begins with the loss.
     stages: BTreeMap<String, (Stage, Duration)>,
@@ -74,7 +74,7 @@ impl Restarts {
         }
     }
 
-    pub(super) fn add(&mut self, Sightings { lost_at, units }: Sightings) {
+    pub(super) fn add(&mut self, BlockedUnits { lost_at, units }: BlockedUnits) {
         if std::mem::replace(&mut self.lost_at, lost_at) != lost_at {
             self.decided.clear();
         }
@@ -93,7 +93,7 @@ impl Restarts {
         !self.stages.is_empty()
     }
 
-    /// The units that the next daemon would have to look at, as [`Sightings::units`].
+    /// The units that the next daemon would have to look at, as [`BlockedUnits::units`].
     pub(super) fn unfinished(&self) -> BTreeMap<String, Duration> {
         let unfinished = self.stages.iter().filter(|(_, (stage, _))| !matches!(stage, Stage::Starting));
         unfinished.map(|(name, (_, since))| (name.clone(), *since)).collect()

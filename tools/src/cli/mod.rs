@@ -48,7 +48,7 @@ use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use cluster::NewDisk;
 use daemon::control::Request;
 use daemon::control::client::{Client, QUICK};
-use daemon::mounts::{anchor, attacher, holder};
+use daemon::mounts::{anchor, attacher, fd_keeper};
 use daemon::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings};
 use leave::How;
 use node::failure::{EXIT_USAGE, Failure, Outcome, bail};
@@ -457,7 +457,7 @@ pub fn main_by_name() -> ExitCode {
         return code;
     }
     match args.first().and_then(|own| own.to_str()) {
-        Some(holder::NAME) => return exit_of(holder::NAME, holder::main()),
+        Some(fd_keeper::NAME) => return exit_of(fd_keeper::NAME, fd_keeper::main()),
         Some(attacher::NAME) => return exit_of(attacher::NAME, attacher::main()),
         Some(anchor::NAME) => return exit_of(anchor::NAME, anchor::main()),
         Some(daemon::transfer::RECEIVER) => return run(help::command(), args, EXIT_USAGE, pulsar),

@@ -3,7 +3,7 @@
 use super::args::{DevVerb, Nodes};
 use super::{Dev, netns};
 use crate::daemons;
-use daemon::mounts::holder::MountHolders;
+use daemon::mounts::fd_keeper::FdKeepers;
 use nix::sys::signal::Signal;
 use node::failure::{EXIT_USAGE, Failure, Outcome, bail};
 use services::shell::Supervisors;
@@ -42,7 +42,7 @@ impl Dev {
     /// Kills daemons. With `is_machine`, their holders and services end as well.
     fn kill(&self, nodes: &[usize], is_machine: bool) -> Outcome<()> {
         if is_machine {
-            nodes.iter().try_for_each(|node| self.settings(*node).map(|settings| MountHolders::of(&settings).dismiss()))?;
+            nodes.iter().try_for_each(|node| self.settings(*node).map(|settings| FdKeepers::of(&settings).dismiss()))?;
         }
         self.signal(nodes, Signal::SIGKILL)?;
         for node in nodes {

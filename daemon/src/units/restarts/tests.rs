@@ -51,9 +51,9 @@ impl Scene {
     }
 }
 
-fn seen(lost_at_s: u64, units: &[&str]) -> Sightings {
+fn seen(lost_at_s: u64, units: &[&str]) -> BlockedUnits {
     let lost_at = Duration::from_secs(lost_at_s);
-    Sightings { lost_at, units: units.iter().map(|unit| (unit.to_string(), lost_at)).collect() }
+    BlockedUnits { lost_at, units: units.iter().map(|unit| (unit.to_string(), lost_at)).collect() }
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn the_next_daemon_starts_killed_units() {
     scene.run(&mut restarts, 1);
     scene.set(DB, "failed\nControlGroup=");
     let (_, mut next) = Scene::new();
-    next.add(Sightings { lost_at: Duration::ZERO, units: restarts.unfinished() });
+    next.add(BlockedUnits { lost_at: Duration::ZERO, units: restarts.unfinished() });
     assert_eq!(scene.run(&mut next, 5), ["start db.service"]);
     assert!(next.unfinished().is_empty());
 }

@@ -11,7 +11,7 @@ use std::net::{TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The processes that have a socket in the first node's directory of holders.
-fn holders(cluster: &RealCluster) -> Vec<i32> {
+fn fd_keepers(cluster: &RealCluster) -> Vec<i32> {
     let sockets = fs::read_dir(cluster.dir().join("state/n1/control.holders")).into_iter().flatten().flatten();
     sockets.filter_map(|socket| socket.file_name().to_str()?.split('-').next()?.parse().ok()).collect()
 }
@@ -53,9 +53,9 @@ fn a_failed_restart_loses_nothing() {
     assert_eq!(sh(&other, "flock -n kept echo unlocked || wc -c < log"), format!("{appended}\n"));
 
     // A restart replaces the holder, which would otherwise keep the old program.
-    let before = holders(&cluster);
+    let before = fd_keepers(&cluster);
     pulsar(&cluster, 1, &["restart"]);
-    assert!(holders(&cluster).len() == 1 && holders(&cluster) != before);
+    assert!(fd_keepers(&cluster).len() == 1 && fd_keepers(&cluster) != before);
 
     // The daemon only tries to bind this address, and sends nothing there.
     listen("192.0.2.1:7440");
@@ -90,10 +90,10 @@ fn a_dead_holder_is_replaced() {
     let Some(cluster) = cluster() else { return };
     sh(&cluster.mount(1), "echo kept > file; sync file");
     let file = open(&cluster.mount(1).join("file"));
-    let [first] = holders(&cluster)[..] else { panic!("the mount has one holder") };
+    let [first] = fd_keepers(&cluster)[..] else { panic!("the mount has one holder") };
     kill(Pid::from_raw(first), Signal::SIGTERM).expect("the holder runs");
     soon("an event", || pulsar(&cluster, 1, &["events"]).contains("has a new one"));
-    assert!(matches!(holders(&cluster)[..], [second] if second != first));
+    assert!(matches!(fd_keepers(&cluster)[..], [second] if second != first));
     cluster.verb("crash", &[1]);
     cluster.start(&[1]);
     assert_eq!(contents(&file).expect("a read"), b"kept\n");

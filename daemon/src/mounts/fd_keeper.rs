@@ -1,22 +1,24 @@
 //! `pulsar-holder`: a small process for each mount, which keeps the kernel's connection open if the daemon crashes.
 //!
-//! The holder gets a *parcel* from the daemon: the descriptor of /dev/fuse, the mount's ledger, and a label. It then sleeps until the
-//! daemon's end of their socket closes. The next daemon connects to the holder's socket in the directory of holders, and gets the
-//! same parcel. It sends `TAKE` when it can serve the mount, and the holder sleeps again.
+//! The descriptor keeper gets a *parcel* from the daemon: the descriptor of /dev/fuse, the mount's mount state, and a label. It
+//! then sleeps until the daemon's end of their socket closes. The next daemon connects to the descriptor keeper's socket in the
+//! directory of descriptor keepers, and gets the same parcel. It sends `TAKE` when it can serve the mount, and the descriptor
+//! keeper sleeps again.
 //!
-//! In a planned restart the next daemon inherits the daemon's end of the socket, so the holder keeps sleeping. If that daemon fails to
-//! start, the socket closes as in a crash. Otherwise the daemon replaces the holder before it takes the mount's first request.
+//! In a planned restart the next daemon inherits the daemon's end of the socket, so the descriptor keeper keeps sleeping. If that
+//! daemon fails to start, the socket closes as in a crash. Otherwise the daemon replaces the descriptor keeper before it takes
+//! the mount's first request.
 //!
-//! systemd's descriptor store cannot replace the holder. Threads of a crashed daemon may wait for their own mount, and the process
-//! ends only when they get an answer.
+//! systemd's descriptor store cannot replace the descriptor keeper. Threads of a crashed daemon may wait for their own mount, and
+//! the process ends only when they get an answer.
 //!
 //! Invariants:
-//! - Either the holder or a daemon reads the mount's requests, never both.
-//! - Without a daemon, programs wait for a limited time. The holder then exits, and their calls return `ENOTCONN`.
-//! - A holder that ends without a daemon leaves a note of the changes that the crash has lost.
-//! - A holder may be older than the daemon, so the messages between it and the next daemon never change.
+//! - Either the descriptor keeper or a daemon reads the mount's requests, never both.
+//! - Without a daemon, programs wait for a limited time. The descriptor keeper then exits, and their calls return `ENOTCONN`.
+//! - A descriptor keeper that ends without a daemon leaves a note of the changes that the crash has lost.
+//! - A descriptor keeper may be older than the daemon, so the messages between it and the next daemon never change.
 //!
-//! Excludes: the ledger, and which requests wait (`fuse`).
+//! Excludes: the mount state, and which requests wait (`fuse`).
 
 use super::loss_notes::Note;
 use crate::process::Process;
@@ -35,60 +37,60 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// The name of the process. It must not contain "pulsard", or `pkill pulsard` would end the holders as well.
+/// The name of the process. It must not contain "pulsard", or `pkill pulsard` would end the descriptor keepers as well.
 pub const NAME: &str = "pulsar-holder";
 
 const TAKE: u8 = b'T';
 const DONE: u8 = b'D';
-/// The daemon needs the holder no more. An older holder ignores this, and finds that its mount is gone.
+/// The daemon needs the descriptor keeper no more. An older descriptor keeper ignores this, and finds that its mount is gone.
 const RELEASE: u8 = b'R';
-/// How often the holder looks at its sockets and at the waiting threads while the mount has no daemon.
+/// How often the descriptor keeper looks at its sockets and at the waiting threads while the mount has no daemon.
 const TICK: Duration = Duration::from_millis(20);
-/// How long a crashed daemon may take to end before the holder fails the requests that may keep it alive.
+/// How long a crashed daemon may take to end before the descriptor keeper fails the requests that may keep it alive.
 const EXIT_MAX: Duration = Duration::from_secs(5);
-/// How long a daemon waits for a holder's answer.
+/// How long a daemon waits for a descriptor keeper's answer.
 const ANSWER_MAX: Duration = Duration::from_secs(20);
 
 /// Everything that the next daemon needs of a mount.
-pub(crate) struct Parcel {
+pub(crate) struct MountFds {
     pub fuse: OwnedFd,
     pub mount_state: OwnedFd,
-    /// Describes the mount. The holder does not interpret it.
+    /// Describes the mount. The descriptor keeper does not interpret it.
     pub label: Vec<u8>,
 }
 
-impl Parcel {
+impl MountFds {
     fn send(&self, mut socket: &UnixStream) -> io::Result<()> {
         socket::send(socket, b"F", Some(self.fuse.as_fd()))?;
         socket::send(socket, b"L", Some(self.mount_state.as_fd()))?;
         socket.write_all(&[&(self.label.len() as u32).to_le_bytes(), &self.label[..]].concat())
     }
 
-    fn receive(mut socket: &UnixStream) -> io::Result<Parcel> {
+    fn receive(mut socket: &UnixStream) -> io::Result<MountFds> {
         let descriptor = || socket::receive(socket, &mut [0])?.1.pop().ok_or(io::Error::from(ErrorKind::UnexpectedEof));
         let (fuse, mount_state, mut length) = (descriptor()?, descriptor()?, [0; 4]);
         socket.read_exact(&mut length)?;
         let mut label = vec![0; u32::from_le_bytes(length) as usize];
         socket.read_exact(&mut label)?;
-        Ok(Parcel { fuse, mount_state, label })
+        Ok(MountFds { fuse, mount_state, label })
     }
 }
 
-/// The holders of one node. The name of each socket identifies its process.
+/// The descriptor keepers of one node. The name of each socket identifies its process.
 #[derive(Clone, Debug)]
-pub struct MountHolders {
+pub struct FdKeepers {
     directory: PathBuf,
     patience_s: u32,
     state_dir: PathBuf,
 }
 
-/// A daemon's connection to a holder. When it closes, the holder assumes a crash.
-pub(crate) struct MountHolder {
+/// A daemon's connection to a descriptor keeper. When it closes, the descriptor keeper assumes a crash.
+pub(crate) struct FdKeeper {
     socket: UnixStream,
     process: Process,
 }
 
-/// The name of a holder's socket.
+/// The name of a descriptor keeper's socket.
 fn name_of(Process { pid, started }: Process) -> String {
     format!("{pid}-{started}")
 }
@@ -102,19 +104,19 @@ fn process_of(socket: &UnixStream) -> Option<Process> {
     Process::with_pid(nix::sys::socket::getsockopt(socket, nix::sys::socket::sockopt::PeerCredentials).ok()?.pid())
 }
 
-impl MountHolders {
-    /// The holders of the node with these settings.
-    pub fn of(settings: &Settings) -> MountHolders {
+impl FdKeepers {
+    /// The descriptor keepers of the node with these settings.
+    pub fn of(settings: &Settings) -> FdKeepers {
         let directory = settings.control.with_extension("holders");
-        MountHolders { directory, patience_s: settings.hold_s, state_dir: settings.state_dir.clone() }
+        FdKeepers { directory, patience_s: settings.hold_s, state_dir: settings.state_dir.clone() }
     }
 
     pub(crate) fn are_wanted(&self) -> bool {
         self.patience_s > 0
     }
 
-    /// Starts a holder, which has no mount until [`MountHolder::give`].
-    pub(crate) fn start(&self) -> io::Result<MountHolder> {
+    /// Starts a descriptor keeper, which has no mount until [`FdKeeper::give`].
+    pub(crate) fn start(&self) -> io::Result<FdKeeper> {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
         let (socket, theirs) = UnixStream::pair()?;
         // This path leads to the running program, even if an upgrade has replaced its file.
@@ -130,7 +132,7 @@ impl MountHolders {
         socket.set_read_timeout(Some(ANSWER_MAX))?;
         (&socket).read_exact(&mut pid).map_err(silent)?;
         let process = Process::with_pid(i32::from_ne_bytes(pid)).ok_or_else(|| silent(ErrorKind::NotFound.into()))?;
-        Ok(MountHolder { socket, process })
+        Ok(FdKeeper { socket, process })
     }
 
     fn sockets(&self) -> impl Iterator<Item = (PathBuf, Process)> {
@@ -138,14 +140,14 @@ impl MountHolders {
         entries.filter_map(|entry| Some((entry.path(), named(entry.file_name().to_str()?)?)))
     }
 
-    /// Connects to the holders that a crashed daemon has left. Their mounts wait until this process takes them, or ends.
-    /// This process is connected to the `inherited` ones already.
-    pub(crate) fn find(&self, inherited: &[Process]) -> Vec<(MountHolder, Parcel)> {
+    /// Connects to the descriptor keepers that a crashed daemon has left. Their mounts wait until this process takes them, or
+    /// ends. This process is connected to the `inherited` ones already.
+    pub(crate) fn find(&self, inherited: &[Process]) -> Vec<(FdKeeper, MountFds)> {
         let connect = |path: &Path, process| {
             let (short, _directory) = short_path(path)?;
             let socket = UnixStream::connect(short)?;
             socket.set_read_timeout(Some(ANSWER_MAX))?;
-            Parcel::receive(&socket).map(|parcel| (MountHolder { socket, process }, parcel))
+            MountFds::receive(&socket).map(|mount_fds| (FdKeeper { socket, process }, mount_fds))
         };
         let left = self.sockets().filter(|(_, process)| !inherited.contains(process));
         left.filter_map(|(path, process)| connect(&path, process).map_err(|_| end(&path, process)).ok()).collect()
@@ -155,28 +157,31 @@ impl MountHolders {
         self.sockets().any(|(_, process)| process.alive())
     }
 
-    /// Whether the next daemon would find this holder.
-    pub(crate) fn has(&self, holder: &MountHolder) -> bool {
-        holder.process.alive() && self.directory.join(name_of(holder.process)).exists()
+    /// Whether the next daemon would find this descriptor keeper.
+    pub(crate) fn has(&self, fd_keeper: &FdKeeper) -> bool {
+        fd_keeper.process.alive() && self.directory.join(name_of(fd_keeper.process)).exists()
     }
 
-    /// Ends one holder. Call this before its socket closes, or it would begin to read the mount's requests.
-    pub(crate) fn retire(&self, holder: Process) {
-        end(&self.directory.join(name_of(holder)), holder);
+    /// Ends one descriptor keeper. Call this before its socket closes, or it would begin to read the mount's requests.
+    pub(crate) fn retire(&self, fd_keeper: Process) {
+        end(&self.directory.join(name_of(fd_keeper)), fd_keeper);
     }
 
-    /// Like `dismiss`, while no daemon runs. Leaves a note of each loss that their ledgers show.
+    /// Like `dismiss`, while no daemon runs. Leaves a note of each loss that their mount states show.
     ///
     /// # Errors
-    /// If a note cannot be written. The holders end nevertheless.
+    /// If a note cannot be written. The descriptor keepers end nevertheless.
     pub fn give_up(&self) -> io::Result<()> {
-        let noted =
-            self.find(&[]).iter().filter_map(|(_, parcel)| Note::of(parcel)).try_for_each(|note| note.leave(&self.state_dir));
+        let noted = self
+            .find(&[])
+            .iter()
+            .filter_map(|(_, mount_fds)| Note::of(mount_fds))
+            .try_for_each(|note| note.leave(&self.state_dir));
         self.dismiss();
         noted
     }
 
-    /// Ends all holders. Mounts without a daemon then return errors.
+    /// Ends all descriptor keepers. Mounts without a daemon then return errors.
     pub fn dismiss(&self) {
         self.sockets().for_each(|(path, process)| end(&path, process));
         let _ = std::fs::remove_dir(&self.directory);
@@ -192,20 +197,20 @@ fn silent(error: io::Error) -> io::Error {
     io::Error::other(format!("{NAME} does not answer: {error}"))
 }
 
-impl MountHolder {
-    /// The holder's name and a copy of the connection, for the next daemon.
+impl FdKeeper {
+    /// The descriptor keeper's name and a copy of the connection, for the next daemon.
     pub(crate) fn share(&self) -> io::Result<(String, OwnedFd)> {
         Ok((name_of(self.process), self.socket.try_clone()?.into()))
     }
 
-    /// The holder that the previous daemon has shared.
-    pub(crate) fn inherit(name: &str, socket: OwnedFd) -> Option<MountHolder> {
-        Some(MountHolder { socket: socket.into(), process: named(name)? })
+    /// The descriptor keeper that the previous daemon has shared.
+    pub(crate) fn inherit(name: &str, socket: OwnedFd) -> Option<FdKeeper> {
+        Some(FdKeeper { socket: socket.into(), process: named(name)? })
     }
 
-    /// Gives a new holder a mount that this process serves. Blocks until the holder is ready.
-    pub(crate) fn give(&self, parcel: &Parcel) -> io::Result<()> {
-        parcel.send(&self.socket)?;
+    /// Gives a new descriptor keeper a mount that this process serves. Blocks until the descriptor keeper is ready.
+    pub(crate) fn give(&self, mount_fds: &MountFds) -> io::Result<()> {
+        mount_fds.send(&self.socket)?;
         self.expect_done()
     }
 
@@ -214,13 +219,13 @@ impl MountHolder {
         (&self.socket).read_exact(&mut [0]).map_err(silent)
     }
 
-    /// Blocks until the holder has stopped reading the mount's requests and writing its ledger.
+    /// Blocks until the descriptor keeper has stopped reading the mount's requests and writing its mount state.
     pub(crate) fn take(&self) -> io::Result<()> {
         (&self.socket).write_all(&[TAKE])?;
         self.expect_done()
     }
 
-    /// Tells the holder that its mount is gone, and has lost nothing.
+    /// Tells the descriptor keeper that its mount is gone, and has lost nothing.
     pub(crate) fn release(self) {
         let _ = (&self.socket).write_all(&[RELEASE]);
     }
@@ -236,21 +241,21 @@ pub fn main() -> io::Result<()> {
     let (Some(directory), Some(seconds)) = (args.next(), args.next().and_then(|text| text.to_str()?.parse().ok())) else {
         return Err(io::Error::other("only pulsard starts this program"));
     };
-    // The daemon then has no child to wait for, and signals to its process group miss the holder.
+    // The daemon then has no child to wait for, and signals to its process group miss the descriptor keeper.
     nix::unistd::daemon(false, true)?;
     nix::sys::prctl::set_name(&std::ffi::CString::new(NAME)?)?;
     let daemon = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let process = Process::this();
     (&daemon).write_all(&process.pid.to_ne_bytes())?;
-    let parcel = Parcel::receive(&daemon)?;
+    let mount_fds = MountFds::receive(&daemon)?;
     let path = Path::new(&directory).join(name_of(process));
     let listener = short_path(&path).and_then(|(short, _directory)| UnixListener::bind(short))?;
     listener.set_nonblocking(true)?;
-    let holding = Holding { parcel, listener, path: &path, patience: Duration::from_secs(seconds) };
+    let holding = Holding { mount_fds, listener, path: &path, patience: Duration::from_secs(seconds) };
     let held = holding.run(daemon);
     // The socket stays until the note exists, so a daemon that starts now finds one of them.
     if held.is_err()
-        && let Some((note, state_dir)) = Note::of(&holding.parcel).zip(args.next())
+        && let Some((note, state_dir)) = Note::of(&holding.mount_fds).zip(args.next())
         && let Err(error) = note.leave(Path::new(&state_dir))
     {
         let what = "a crash of pulsard has lost data, and the state directory takes no note of it";
@@ -264,9 +269,9 @@ pub fn main() -> io::Result<()> {
     }
 }
 
-/// The state of the holder's process.
+/// The state of the descriptor keeper's process.
 struct Holding<'a> {
-    parcel: Parcel,
+    mount_fds: MountFds,
     listener: UnixListener,
     path: &'a Path,
     patience: Duration,
@@ -284,7 +289,7 @@ impl Holding<'_> {
             if heard.ends_with(&[RELEASE]) {
                 return Ok(());
             }
-            let mut held_requests = HeldRequests::open(&self.parcel.fuse, &self.parcel.mount_state, &suspects)?;
+            let mut held_requests = HeldRequests::open(&self.mount_fds.fuse, &self.mount_fds.mount_state, &suspects)?;
             daemon = self.wait(&mut held_requests, process)?;
             suspects = held_requests.close()?;
         }
@@ -294,7 +299,7 @@ impl Holding<'_> {
     fn wait(&self, held_requests: &mut HeldRequests, mut crashed: Option<Process>) -> io::Result<UnixStream> {
         let clock = BootClock::default();
         let (mut next, mut waited) = (None::<UnixStream>, Duration::ZERO);
-        // Without its socket, no daemon could find this holder.
+        // Without its socket, no daemon could find this descriptor keeper.
         while waited < self.patience && self.path.exists() {
             held_requests.release_signalled();
             let began = clock.now();
@@ -319,6 +324,6 @@ impl Holding<'_> {
     /// Sends the parcel to a daemon that has connected.
     fn greet(&self) -> Option<UnixStream> {
         let (daemon, _) = self.listener.accept().ok()?;
-        self.parcel.send(&daemon).and_then(|()| daemon.set_nonblocking(true)).ok().map(|()| daemon)
+        self.mount_fds.send(&daemon).and_then(|()| daemon.set_nonblocking(true)).ok().map(|()| daemon)
     }
 }

@@ -11,7 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 const GRACE: Duration = Duration::from_millis(100);
 
 /// The tickets of one server.
-pub(crate) struct Lobby {
+pub(crate) struct ConnectionLimit {
     free: Arc<Semaphore>,
     /// Whether a client waits for a ticket.
     is_crowded: watch::Sender<bool>,
@@ -23,9 +23,9 @@ pub(crate) struct Ticket {
     is_crowded: watch::Receiver<bool>,
 }
 
-impl Lobby {
-    pub(crate) fn new(count: usize) -> Lobby {
-        Lobby { free: Arc::new(Semaphore::new(count)), is_crowded: watch::Sender::new(false) }
+impl ConnectionLimit {
+    pub(crate) fn new(count: usize) -> ConnectionLimit {
+        ConnectionLimit { free: Arc::new(Semaphore::new(count)), is_crowded: watch::Sender::new(false) }
     }
 
     /// Waits for a ticket for a client that has connected.
@@ -62,14 +62,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_idle_clients_lose_their_tickets() {
-        let mut lobby = Lobby::new(2);
-        let (_busy, mut idle) = (lobby.take().await, lobby.take().await);
+        let mut connection_limit = ConnectionLimit::new(2);
+        let (_busy, mut idle) = (connection_limit.take().await, connection_limit.take().await);
         let idle = tokio::spawn(async move { idle.wait_for_client(std::future::pending::<()>()).await });
         sleep(10 * GRACE).await;
         assert!(!idle.is_finished(), "nobody needs its ticket");
-        let mut prompt = timeout(GRACE, lobby.take()).await.unwrap();
+        let mut prompt = timeout(GRACE, connection_limit.take()).await.unwrap();
         assert!(idle.await.unwrap().is_err());
-        let (served, next) = tokio::join!(prompt.wait_for_client(sleep(GRACE / 2)), timeout(10 * GRACE, lobby.take()));
+        let (served, next) = tokio::join!(prompt.wait_for_client(sleep(GRACE / 2)), timeout(10 * GRACE, connection_limit.take()));
         assert!(served.is_ok() && next.is_err());
     }
 }
