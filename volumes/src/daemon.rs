@@ -91,7 +91,7 @@ pub enum Blocked {
 /// What no longer works on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Broken {
-    /// The barred programs, each with the name of the file system.
+    /// The blocked programs, each with the name of the file system.
     pub blocked: Vec<(String, Blocked)>,
     /// The users whose tenancies are not held, each with the name of the file system.
     pub fenced: Vec<(String, String)>,

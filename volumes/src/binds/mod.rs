@@ -10,7 +10,7 @@ pub(crate) mod mounts;
 mod records;
 
 pub use mounts::is_bind_option;
-pub(crate) use records::{Client, Record, Turn};
+pub(crate) use records::{BindLock, Client, Record};
 
 use crate::dir::if_there;
 use crate::store::Opened;
@@ -110,7 +110,7 @@ impl Volumes {
     }
 
     /// Forgets a record whose bind is gone, and releases its tenancy if the daemon can.
-    pub(crate) fn end(&self, record: &Record, _: &Turn<'_>) -> Result<()> {
+    pub(crate) fn end(&self, record: &Record, _: &BindLock<'_>) -> Result<()> {
         self.forget(&record.user)?;
         let fs = record.bind.handle.fs();
         let has_tenancy = || self.daemon.tenancies(fs).is_ok_and(|all| all.iter().any(|own| own.user == record.user));
@@ -126,7 +126,7 @@ impl Volumes {
         let what = || format!("cannot create {:?}", bind.target);
         let make = |dir: &Path| std::fs::DirBuilder::new().recursive(true).mode(0o750).create(dir).context(what);
         let user = place(Client::Kubernetes, &bind.target)?.1;
-        let turn = self.turn(&user)?;
+        let bind_lock = self.bind_lock(&user)?;
         bind.target.parent().map_or(Ok(()), make)?;
         let target = place(Client::Kubernetes, &bind.target)?.0;
         let is_mounted = mounts::on(&table()?, &target).next().is_some();
@@ -147,7 +147,7 @@ impl Volumes {
             record.attach(&opened)
         });
         if bound.is_err() {
-            self.end(&record, &turn)?;
+            self.end(&record, &bind_lock)?;
         }
         bound
     }
@@ -155,9 +155,9 @@ impl Volumes {
     /// Removes the bind of a pod with its directory.
     pub fn unbind(&self, target: &Path) -> Result<()> {
         let (dir, user) = place(Client::Kubernetes, target)?;
-        let turn = self.turn(&user)?;
+        let bind_lock = self.bind_lock(&user)?;
         mounts::detach(&dir).context(|| format!("cannot unmount {dir:?}"))?;
-        self.record(&user)?.map_or(Ok(()), |record| self.end(&record, &turn))?;
+        self.record(&user)?.map_or(Ok(()), |record| self.end(&record, &bind_lock))?;
         if_there(std::fs::remove_dir(&dir)).map(drop).context(|| format!("cannot remove {dir:?}"))
     }
 
@@ -169,7 +169,7 @@ impl Volumes {
 
     /// Lets Docker bind a volume, and returns its path. That path does not exist without the mount.
     pub(crate) fn lend(&self, handle: &Handle, user: &str, expires: Duration) -> Result<PathBuf> {
-        let (turn, opened) = (self.turn(user)?, self.open(handle)?);
+        let (bind_lock, opened) = (self.bind_lock(user)?, self.open(handle)?);
         let record = Record::new(Client::Docker, user, Bind::new(handle.clone(), PathBuf::new()), &opened)?;
         // `docker cp` asks again in the name of a container that runs. `heal` may have work with its record.
         let old = self.record(user)?;
@@ -177,7 +177,7 @@ impl Volumes {
             Record { expires: Some(expires), ..old.clone().filter(|old| old.tenancy == record.tenancy).unwrap_or(record) };
         let admitted = self.admit(&record, &opened);
         if admitted.is_err() && old.is_none() {
-            self.end(&record, &turn)?;
+            self.end(&record, &bind_lock)?;
         }
         admitted.map(|()| opened.mount.dir.join(handle.path()))
     }

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// How long a call waits for another thread that works on its bind, and how often it looks.
-const TURN: (u32, Duration) = (100, Duration::from_millis(50));
+const LOCK_TRIES: (u32, Duration) = (100, Duration::from_millis(50));
 
 /// Who has asked for a bind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,28 +81,28 @@ impl Record {
 }
 
 /// The right to work on one bind.
-pub(crate) struct Turn<'a>(&'a Volumes, String);
+pub(crate) struct BindLock<'a>(&'a Volumes, String);
 
-impl Drop for Turn<'_> {
+impl Drop for BindLock<'_> {
     fn drop(&mut self) {
         self.0.busy.lock().remove(&self.1);
     }
 }
 
 impl Volumes {
-    pub(crate) fn try_turn(&self, user: &str) -> Option<Turn<'_>> {
+    pub(crate) fn try_lock_bind(&self, user: &str) -> Option<BindLock<'_>> {
         let is_free = self.busy.lock().insert(user.into());
-        is_free.then(|| Turn(self, user.into()))
+        is_free.then(|| BindLock(self, user.into()))
     }
 
-    pub(crate) fn turn(&self, user: &str) -> Result<Turn<'_>> {
+    pub(crate) fn bind_lock(&self, user: &str) -> Result<BindLock<'_>> {
         let attempt = |_| {
-            self.try_turn(user).or_else(|| {
-                std::thread::sleep(TURN.1);
+            self.try_lock_bind(user).or_else(|| {
+                std::thread::sleep(LOCK_TRIES.1);
                 None
             })
         };
-        (0..TURN.0).find_map(attempt).ok_or_else(|| Error::new(Kind::Busy, "an earlier call still prepares this volume"))
+        (0..LOCK_TRIES.0).find_map(attempt).ok_or_else(|| Error::new(Kind::Busy, "an earlier call still prepares this volume"))
     }
 
     fn records_dir(&self) -> PathBuf {

@@ -214,13 +214,13 @@ impl Plugin {
         records.retain(|record| record.client == Client::Docker && record.bind.handle == handle);
         let containers = containers::namespaces(&records)?;
         for record in records.iter().filter(|record| user.is_none_or(|user| user == record.user)) {
-            let turn = self.volumes.turn(&record.user)?;
+            let bind_lock = self.volumes.bind_lock(&record.user)?;
             let users = containers.iter().filter(|container| container.uses(record)).count();
             let is_wanted = |other: &&Record| other.user != record.user && other.expires != Some(Duration::ZERO);
             if users > records.iter().filter(is_wanted).count() || users > 0 && user.is_none() {
                 self.volumes.note(&Record { expires: Some(Duration::ZERO), ..record.clone() })?;
             } else {
-                self.volumes.end(record, &turn)?;
+                self.volumes.end(record, &bind_lock)?;
             }
         }
         Ok(())

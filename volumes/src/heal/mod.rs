@@ -5,7 +5,7 @@
 //! | the mount, after a stop of the daemon | bind again, and then kill the containers that have the dead one |
 //! | the tenancy, because another node has taken the volume | take it again, kill the containers, and then lift the fence |
 //! | the tenancy, because a late release has ended it | take it again |
-//! | a program, which a loss has barred | kill its container |
+//! | a program, which a loss has blocked | kill its container |
 //!
 //! Invariants:
 //! - A fence is lifted only after all containers that have run behind it are gone.
@@ -14,7 +14,7 @@
 
 pub(crate) mod containers;
 
-use crate::binds::{self, Client, Record, Turn, mounts};
+use crate::binds::{self, BindLock, Client, Record, mounts};
 use crate::store::{in_use, own_prefix};
 use crate::{Bind, Blocked, Broken, Context, Error, Kind, Result, Volumes, clock};
 use containers::{Container, SUBPATHS};
@@ -51,15 +51,15 @@ impl<'a> Round<'a> {
             round.take_missing();
             round.regain();
             round.bind_again()?;
-            round.kill_barred()?;
+            round.kill_blocked()?;
         }
         Ok(round.troubles.into_iter().collect())
     }
 
     /// The turn for a record that has not changed since the round began.
-    fn turn(&self, record: &Record) -> Option<Turn<'a>> {
+    fn bind_lock(&self, record: &Record) -> Option<BindLock<'a>> {
         let volumes = self.volumes;
-        volumes.try_turn(&record.user).filter(|_| volumes.record(&record.user).is_ok_and(|now| now.as_ref() == Some(record)))
+        volumes.try_lock_bind(&record.user).filter(|_| volumes.record(&record.user).is_ok_and(|now| now.as_ref() == Some(record)))
     }
 
     fn complain(&mut self, record: &Record, error: &Error) {
@@ -75,14 +75,14 @@ impl<'a> Round<'a> {
         let suspects = Vec::from_iter(self.records.iter().filter(is_suspect).cloned());
         let containers = containers::namespaces(&suspects)?;
         for record in suspects {
-            let Some(turn) = self.turn(&record) else { continue };
+            let Some(bind_lock) = self.bind_lock(&record) else { continue };
             if record.tenancy.is_some() && containers.iter().any(|container| container.uses(&record)) {
                 // Zero marks a record that Docker has given up, and that only waits for its container.
                 if record.expires.is_some_and(|expires| !expires.is_zero()) {
                     self.volumes.note(&Record { expires: Some(now + UNUSED_MAX), ..record })?;
                 }
             } else if record.expires.is_some() || mounts::on(&binds::table()?, &record.bind.target).next().is_none() {
-                self.volumes.end(&record, &turn)?;
+                self.volumes.end(&record, &bind_lock)?;
             }
         }
         self.records = self.volumes.records()?;
@@ -99,7 +99,7 @@ impl<'a> Round<'a> {
             let all = daemon.tenancies(fs).unwrap_or_default();
             for tenancy in all.iter().filter(|tenancy| tenancy.is_here && is_ours(&tenancy.user)) {
                 if self.records.iter().all(|record| record.user != tenancy.user)
-                    && let Some(_turn) = self.volumes.try_turn(&tenancy.user)
+                    && let Some(_bind_lock) = self.volumes.try_lock_bind(&tenancy.user)
                     && self.volumes.record(&tenancy.user) == Ok(None)
                 {
                     let _ = daemon.release(fs, &tenancy.user);
@@ -120,7 +120,7 @@ impl<'a> Round<'a> {
             let Ok(all) = daemon.tenancies(fs) else { continue };
             let users = BTreeSet::from_iter(all.iter().filter(|own| own.is_here).map(|own| &own.user));
             for (record, dir) in tenants.iter().filter(|(own, _)| own.bind.handle.fs() == fs && !users.contains(&own.user)) {
-                let (Some(_turn), handle) = (self.turn(record), &record.bind.handle) else { continue };
+                let (Some(_bind_lock), handle) = (self.bind_lock(record), &record.bind.handle) else { continue };
                 let error = match daemon.take(fs, *dir, &record.user, record.bind.access, None) {
                     Ok(grant) if grant.in_the_way.is_empty() => continue,
                     Ok(grant) => in_use(handle, &grant.in_the_way),
@@ -150,7 +150,7 @@ impl<'a> Round<'a> {
     fn regain(&mut self) {
         let is_fenced = |record: &&Record| self.broken.fenced.iter().any(|(_, user)| *user == record.user);
         for record in Vec::from_iter(self.records.iter().filter(is_fenced).cloned()) {
-            let (Some(_turn), Some(dir)) = (self.turn(&record), record.tenancy) else { continue };
+            let (Some(_bind_lock), Some(dir)) = (self.bind_lock(&record), record.tenancy) else { continue };
             if let Err(error) = self.regain_one(&record, dir) {
                 self.complain(&record, &error);
             }
@@ -197,13 +197,13 @@ impl<'a> Round<'a> {
         });
         let mut moved = Vec::new();
         for record in dead {
-            let Some(turn) = self.turn(&record) else { continue };
+            let Some(bind_lock) = self.bind_lock(&record) else { continue };
             match self.bind_one(&record) {
-                Ok(new) => moved.push((record, new, turn)),
+                Ok(new) => moved.push((record, new, bind_lock)),
                 Err(error) => self.complain(&record, &error),
             }
         }
-        for (old, new, _turn) in moved {
+        for (old, new, _bind_lock) in moved {
             let mut is_done = true;
             for container in containers.iter().filter(|container| container.uses(&old)) {
                 if self.may_restart(container) {
@@ -241,7 +241,7 @@ impl<'a> Round<'a> {
         Ok(new)
     }
 
-    fn kill_barred(&mut self) -> Result<()> {
+    fn kill_blocked(&mut self) -> Result<()> {
         let (now, broken) = (clock::now(), self.broken);
         let is_struck = |record: &&Record| broken.blocked.iter().any(|(fs, _)| fs == record.bind.handle.fs());
         // A restart does not help behind a fence.

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_leave_room_for_others() {
+    fn copies_leave_space_for_others() {
         let mut queue = Queue::default();
         for n in 0..20 {
             let task = Task::Claim { namespace: String::new(), name: String::new(), uid: n.to_string(), is_copy: n < 10 };

@@ -36,7 +36,7 @@ const SOURCE: &str = "source";
 const NEW: &str = ".new-";
 /// The settings with this prefix name the other file systems that have volumes.
 const FS_KEY: &str = "filesystem.";
-/// A smaller volume would have room for hardly any file.
+/// A smaller volume would have space for hardly any file.
 const SIZE_MIN: u64 = 1 << 20;
 /// The deepest tree that a clone or a change of the group walks. Each level takes descriptors and stack.
 const DEPTH_MAX: usize = 500;
@@ -358,7 +358,7 @@ impl Volumes {
     pub fn alone(&self, name: &Name, work: &mut dyn FnMut() -> Result<()>) -> Result<()> {
         let handle = Handle::Volume(name.clone());
         let user = own_prefix() + &new_id().context(|| "cannot get random numbers".into())?;
-        let _turn = self.turn(&user)?;
+        let _bind_lock = self.bind_lock(&user)?;
         let taken = self.take(&handle, &self.open(&handle)?, &user, Access::Sole, Some(std::process::id()));
         if let Err(error @ Error { kind: Kind::InUse, .. }) = taken {
             return Err(error);

@@ -20,7 +20,7 @@ const TRASH: &str = ".trash-";
 /// How long a builder may take from its directory to its lock.
 const LOCK_S_MAX: u64 = 60;
 /// The pause while another process empties the trash.
-const TURN: Duration = Duration::from_secs(1);
+const TIDY_PAUSE: Duration = Duration::from_secs(1);
 /// A deeper directory moves up before it is emptied, so that no tree is too deep to remove.
 const DEPTH_MAX: usize = 32;
 
@@ -117,10 +117,10 @@ impl Volumes {
         let discarded = self.discard_abandoned(&top);
         while !ids(&top, TRASH).context(what)?.is_empty() {
             // Two nodes would take the tokens from each other.
-            let turn = top.open(".tidy", OFlags::RDWR | OFlags::CREATE);
-            // A full file system has no room for the lock, and needs the space most.
-            if turn.as_ref().is_ok_and(|turn| try_lock(turn).is_ok_and(|is_locked| !is_locked)) {
-                std::thread::sleep(TURN);
+            let lock = top.open(".tidy", OFlags::RDWR | OFlags::CREATE);
+            // A full file system has no space for the lock, and needs the space most.
+            if lock.as_ref().is_ok_and(|lock| try_lock(lock).is_ok_and(|is_locked| !is_locked)) {
+                std::thread::sleep(TIDY_PAUSE);
                 continue;
             }
             // A failure must not keep the other ones.
