@@ -29,7 +29,7 @@ pub struct MkfsArgs {
     /// Take all space up to the limit at once, so that no other file system can use it
     #[arg(long)]
     pub reserve: bool,
-    /// Like --reserve, but leave room on the other nodes for the copies of a lost one
+    /// Like --reserve, but leave space on the other nodes for the copies of a lost one
     #[arg(long, conflicts_with = "size")]
     pub spare: bool,
 }

@@ -54,7 +54,7 @@ pub(super) struct ReceiveArgs {
     /// Undo the changes that others have made in a directory on Pulsar. A snapshot keeps them. Skip the files that the directory refuses. Replace a stream that has arrived in part
     #[arg(long, conflicts_with = "state")]
     pub(super) force: bool,
-    /// Change the files while the stream arrives. That needs no room to stage, but a break leaves the copy between two snapshots
+    /// Change the files while the stream arrives. That needs no space to stage, but a break leaves the copy between two snapshots
     #[arg(long, conflicts_with_all = ["state", "drop", "lacks"])]
     in_place: bool,
     /// Only print, as JSON, what the directory asks of the next stream of its replication

@@ -39,7 +39,7 @@ impl Dev {
         Ok(())
     }
 
-    /// Kills daemons. With `is_machine`, their holders and services end as well.
+    /// Kills daemons. With `is_machine`, their descriptor keepers and services end as well.
     fn kill(&self, nodes: &[usize], is_machine: bool) -> Outcome<()> {
         if is_machine {
             nodes.iter().try_for_each(|node| self.settings(*node).map(|settings| FdKeepers::of(&settings).dismiss()))?;
@@ -95,7 +95,7 @@ impl Dev {
         nodes.iter().map(process).collect::<Outcome<Vec<_>>>()?.into_iter().try_for_each(|process| process.signal(signal))
     }
 
-    /// Kills the keepers of a node and their programs, and removes their addresses from its network.
+    /// Kills the supervisors of a node and their programs, and removes their addresses from its network.
     fn kill_services(&self, node: usize) -> Outcome<()> {
         let (supervisors, netns) = (Supervisors::beside(&self.settings(node)?.control), self.netns(node));
         let inside =

@@ -2,7 +2,7 @@
 //!
 //! With `-p` or `-y` it then calls `repair`, which needs all copies.
 
-use super::repair::{Depth, Workshop};
+use super::repair::{Depth, WritableDisks};
 use super::{Disks, Source, age, exit, open, run};
 use crate::show::progress::Bar;
 use clap::Args;
@@ -105,10 +105,10 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
     let is_needed = !found.is_sound() || !bad.is_empty();
     // The check above reads the newest copy of each block. Only a repair finds outdated ones.
     if let Some(depth) = depth.filter(|_| is_needed || args.yes) {
-        match Workshop::open(disks, id, name).await {
-            Ok(workshop) => {
+        match WritableDisks::open(disks, id, name).await {
+            Ok(writable) => {
                 report =
-                    workshop.repair(depth, bad.into_keys().collect(), progress).await.map_err(|e| e.code(exit::OPERATIONAL))?
+                    writable.repair(depth, bad.into_keys().collect(), progress).await.map_err(|e| e.code(exit::OPERATIONAL))?
             }
             Err(_) if !is_needed => {}
             Err(why) => {

@@ -61,16 +61,16 @@ fn require_all(config: &Config, fs: FsId, given: &VecMap<DiskId, Epoch>) -> Outc
 }
 
 /// The disks of a file system, open for writing.
-pub(super) struct Workshop {
+pub(super) struct WritableDisks {
     name: String,
     id: FsId,
     cluster: Arc<Solo>,
     mirror: Arc<Mirror>,
 }
 
-impl Workshop {
+impl WritableDisks {
     /// Opens the disks. After an error, the file system is unchanged.
-    pub(super) async fn open(disks: &Disks, id: FsId, name: &str) -> Outcome<Workshop> {
+    pub(super) async fn open(disks: &Disks, id: FsId, name: &str) -> Outcome<WritableDisks> {
         let (config, mut epochs) = (&disks.config, VecMap::new());
         for (disk, reader) in &disks.readers {
             let reader = reader.lock().await;
@@ -95,7 +95,7 @@ impl Workshop {
         require_all(config, id, &epochs)?;
         let cluster = Solo::new(config, id, Incarnation(wall_ns()));
         let mirror = Mirror::start_open(cluster.clone(), open, options).context(|| "cannot open the disks".into())?;
-        Ok(Workshop { name: name.into(), id, cluster, mirror })
+        Ok(WritableDisks { name: name.into(), id, cluster, mirror })
     }
 
     /// Repairs the file system, and closes the disks. `bad` lists blocks with a damaged copy.
