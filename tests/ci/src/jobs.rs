@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiting_clusters_leave_room_for_more() {
+    fn waiting_clusters_leave_space_for_more() {
         let admitted = |load| (0..).take_while(|n| may_start((Lane::Cluster, load), &vec![(Lane::Cluster, load); *n], 2)).count();
         assert_eq!([0.05, 0.35, 0.7, 1.9].map(admitted), [6, 4, 2, 1]);
     }

@@ -146,7 +146,7 @@ fn simulated_code_avoids_tokio_watch() {
     let mut problems = Vec::new();
     for (name, text) in sources() {
         // The simulator runs neither the daemon nor the file system's interface to the kernel.
-        if ["tools/", "daemon/", "fuse/"].iter().any(|room| name.starts_with(room)) {
+        if ["tools/", "daemon/", "fuse/"].iter().any(|place| name.starts_with(place)) {
             continue;
         }
         for (at, line) in text.lines().enumerate() {
@@ -183,7 +183,7 @@ fn cores_are_pure() {
         let in_product = inside.split_once('/').filter(|_| name.starts_with("services/src/"));
         let is_shell = in_product.is_some_and(|(_, rest)| rest == "shell.rs" || rest.starts_with("shell/"));
         let is_shell = is_shell || name.starts_with("fs/src/transfer/receive");
-        if is_shell || ["shell", "testing"].iter().any(|room| inside.starts_with(room)) || inside.contains("tests") {
+        if is_shell || ["shell", "testing"].iter().any(|place| inside.starts_with(place)) || inside.contains("tests") {
             continue;
         }
         // These shells call each other, so Rust's privacy cannot keep the cores out of them.
@@ -333,7 +333,7 @@ fn manual_explains_every_problem_code() {
     let rows = page.lines().filter(|line| line.matches(" | ").count() == 2);
     let explained: Vec<&str> = rows.filter_map(|row| row.strip_prefix("| `")?.split('`').next()).collect();
     let tools =
-        sources().filter(|(name, _)| ["node/", "services/", "daemon/", "tools/"].iter().any(|room| name.starts_with(room)));
+        sources().filter(|(name, _)| ["node/", "services/", "daemon/", "tools/"].iter().any(|place| name.starts_with(place)));
     let code: String = tools.map(|(_, text)| text.split_whitespace().collect::<String>()).collect();
     let parts: Vec<&str> = code.split('"').collect();
     let is_code = |at: &&[&str]| at[0].ends_with("Problem{code:") || at[0].ends_with("add(") && at[2].contains("Level::");

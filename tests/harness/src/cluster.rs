@@ -429,7 +429,7 @@ impl Drop for RealCluster {
     }
 }
 
-/// Whether a status says that the cluster accepts writes. A loss may have barred some programs, such as the test itself.
+/// Whether a status says that the cluster accepts writes. A loss may have blocked some programs, such as the test itself.
 fn accepts_writes(status: &serde_json::Value) -> bool {
     let answer = &status["writes_accepted"];
     answer["level"] == "ok" || answer["text"].as_str().is_some_and(|text| text.contains("barred program"))

@@ -139,7 +139,7 @@ impl Drop for Worker {
 /// - Through the descriptor: `chmod FILE MODE`, `chown FILE ID`, `chgrp FILE ID`, `times FILE SECONDS`, `now FILE`,
 ///   `setxattr FILE NAME HEX`, `truncate FILE LEN`, `allocate FILE LEN`, `punch FILE LEN`, `copy FILE FILE LEN`.
 pub fn work(files: &[std::path::PathBuf]) -> io::Result<()> {
-    // A loss bars a whole session, and each worker stands for a program of its own.
+    // A loss blocks a whole session, and each worker stands for a program of its own.
     let _ = nix::unistd::setsid();
     let mut open: Vec<File> = files.iter().map(|f| open(f, true, 0)).collect::<Result<_, _>>()?;
     let mut out = io::stdout();

@@ -311,7 +311,7 @@ pub fn generation(file: &File) -> io::Result<u32> {
     // The number of the request encodes a `long`, but all kernels write an `int`.
     const FS_IOC_GETVERSION: u64 = 0x8008_7601;
     let mut generation = [0u32; 2];
-    // SAFETY: the descriptor is open, and the buffer has room for a `long`.
+    // SAFETY: the descriptor is open, and the buffer has space for a `long`.
     check(unsafe { libc::ioctl(file.as_raw_fd(), FS_IOC_GETVERSION as _, generation.as_mut_ptr()) })?;
     Ok(generation[0])
 }

@@ -399,8 +399,8 @@ impl History {
             part
         };
         let first = ends.partition_point(|end| !is_wrong(&until(*end)));
-        let cut = ends.get(first).map_or_else(|| records.clone(), |end| until(*end));
-        let (looks, changes): (Vec<Record>, Vec<Record>) = cut.into_iter().partition(|r| !changes(r));
+        let prefix = ends.get(first).map_or_else(|| records.clone(), |end| until(*end));
+        let (looks, changes): (Vec<Record>, Vec<Record>) = prefix.into_iter().partition(|r| !changes(r));
         let whole = |looks: &[Record]| -> Vec<Record> {
             let mut all: Vec<Record> = looks.iter().chain(&changes).cloned().collect();
             all.sort_by_key(|r| r.begun);

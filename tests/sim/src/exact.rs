@@ -1,8 +1,8 @@
 //! Runs one operation at a time on changing nodes, and compares each with the oracle. Nodes fail meanwhile, but clients must
 //! not notice. Before a node fails, its changes are made durable, so nothing may be lost.
 //!
-//! While the pool has room, a node is cut off with unwritten changes, open files and a call in progress. The others then work in a second
-//! tree, so the node must keep everything.
+//! While the pool has space, a node is cut off with unwritten changes, open files and a call in progress. The others then work in
+//! a second tree, so the node must keep everything.
 
 use super::disks::{self, Disks};
 use super::snapshots::{self, Album};

@@ -45,7 +45,7 @@ enum Fault {
     SlowLinks,
     HungDisk,
     SlowDisk,
-    /// The storage below the disk has no room for new blocks.
+    /// The storage below the disk has no space for new blocks.
     FullDisk,
     Drained,
     /// A node drains to slow disks, while an administrator begins one epoch after the other.

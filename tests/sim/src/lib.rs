@@ -22,7 +22,7 @@ mod model;
 mod moves;
 mod planted;
 pub mod registers;
-pub mod seats;
+pub mod resource_groups;
 mod segments;
 mod shims;
 pub mod snapshots;
@@ -107,7 +107,7 @@ pub enum Planted {
     UnseenImages,
     /// A new copy counts as in sync at once, so the old one leaves too early.
     HastyCopies,
-    /// An area is reused without clearing it after a copy has left.
+    /// An area is reused without zeroing it after a copy has left.
     UnclearedAreas,
     /// A disk that has left comes back as a new one with its old contents.
     KeptContents,
@@ -127,11 +127,11 @@ pub enum Planted {
     ShortLinks,
     /// Each epoch restarts each resync.
     RestartingResyncs,
-    /// A keeper's permits last too long.
-    LongPermits,
-    /// A keeper takes each crash of its daemon for a restart.
-    SurvivingKeepers,
-    /// A node does not wait for a seat's last owner.
+    /// A supervisor's service leases last too long.
+    LongServiceLeases,
+    /// A supervisor takes each crash of its daemon for a restart.
+    SurvivingSupervisors,
+    /// A node does not wait for a resource group's last owner.
     HastySuccessors,
     /// All members of a troupe execute one call twice.
     DoubledCalls,
@@ -148,7 +148,7 @@ pub enum Planted {
     /// It believes the same of a node that is absent by now.
     SkippedWitnesses,
     /// It keeps its changes although a snapshot was taken.
-    IgnoredCuts,
+    IgnoredSnapshots,
     /// It repeats a free that has survived its death.
     RepeatedFrees,
     /// An allocation is no use of its region.
@@ -190,10 +190,10 @@ impl Planted {
             Planted::EndlessLease => Mode::Linear,
             Planted::NoGrowth | Planted::BlindPaths | Planted::StrandedRevokes | Planted::ShortLinks => Mode::Lasting,
             Planted::RestartingResyncs => Mode::Lasting,
-            Planted::LongPermits | Planted::SurvivingKeepers | Planted::HastySuccessors => Mode::Services,
+            Planted::LongServiceLeases | Planted::SurvivingSupervisors | Planted::HastySuccessors => Mode::Services,
             Planted::DoubledCalls | Planted::HollowImages => Mode::Troupes,
             Planted::UnmarkedServices => Mode::Services,
-            Planted::EarlyQuestions | Planted::IgnoredTies | Planted::FreeReads | Planted::IgnoredCuts => Mode::Absences,
+            Planted::EarlyQuestions | Planted::IgnoredTies | Planted::FreeReads | Planted::IgnoredSnapshots => Mode::Absences,
             Planted::TrustedRestarts | Planted::SkippedWitnesses | Planted::RepeatedFrees => Mode::Absences,
             Planted::UnnotedRegions | Planted::OldMemory | Planted::ForgottenGrants => Mode::Absences,
             Planted::MissingFences | Planted::IgnoredEvictions => Mode::Tenancies,
@@ -333,7 +333,7 @@ async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
         Mode::Linear => linear::run(world, plan.steps, faults).await?,
         Mode::Lasting => lasting::run(world, faults).await?,
         // This run ends with a lost node, and the other modes check the layers below.
-        Mode::Services => return seats::run(world, plan.steps, faults).await,
+        Mode::Services => return resource_groups::run(world, plan.steps, faults).await,
         Mode::Stores => return stores::run(world, plan.steps, faults).await,
         Mode::Troupes => return troupes::run(world, plan.steps, faults).await,
     }

@@ -20,7 +20,7 @@ macro_rules! compare_by_text {
 
 mod leases;
 mod mirror;
-mod seats;
+mod resource_groups;
 mod space;
 mod tokens;
 

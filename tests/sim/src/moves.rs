@@ -73,7 +73,7 @@ impl World {
     /// Proposes a command until a majority has decided on it. Returns false if the cluster refuses it.
     pub(super) async fn order(&mut self, command: Command) -> Result<bool, String> {
         self.has_moved = true;
-        // The commands of a node refuse a move for which the cluster has no room.
+        // The commands of a node refuse a move for which the cluster has no space.
         let is_move =
             matches!(command, Command::NodeLeave { .. } | Command::DiskLeave { .. } | Command::Pool(PoolCommand::Drain(..)));
         // The last such command may have begun no revision, so only some nodes may know it yet.

@@ -75,7 +75,7 @@ pub(super) fn in_disk(bug: Option<Planted>) -> Option<sld::absence::Planted> {
         Planted::EarlyQuestions => Some(sld::absence::Planted::AsksFirst),
         Planted::IgnoredTies => Some(sld::absence::Planted::IgnoresTies),
         Planted::FreeReads => Some(sld::absence::Planted::FreeReads),
-        Planted::IgnoredCuts => Some(sld::absence::Planted::IgnoresSnapshots),
+        Planted::IgnoredSnapshots => Some(sld::absence::Planted::IgnoresSnapshots),
         Planted::StaleSleepers => Some(sld::absence::Planted::HidesOverwrites),
         Planted::CollectedEarlyData => Some(sld::absence::Planted::SearchesWithoutLockout),
         Planted::IgnoredEvictions => Some(sld::absence::Planted::IgnoresEvictions),

@@ -1,4 +1,4 @@
-//! The simulated cells of a troupe's members. They run the product's member, with a program that adds numbers.
+//! The simulated shims of a troupe's members. They run the product's member, with a program that adds numbers.
 
 use super::Planted;
 use cluster::testing::Rng;

@@ -1,6 +1,7 @@
-//! Adds snapshots and quotas to the exact and the concurrent workload. The nodes cut, sweep and count with the product's own code.
+//! Adds snapshots and quotas to the exact and the concurrent workload. The nodes snapshot point, sweep and count with the
+//! product's own code.
 //!
-//! - Beside the exact workload, each snapshot must equal the oracle of its cut.
+//! - Beside the exact workload, each snapshot must equal the oracle of its snapshot point.
 //! - Beside the concurrent one, it must have each register as it was during the command, and never change. A user fills a quota.
 //! - After the last deletion only the live tree may use blocks, and the accounts must equal the sums over its inodes.
 
@@ -79,7 +80,7 @@ pub(super) async fn delete(node: &Node, numbers: impl IntoIterator<Item = Snapsh
     node.delete_snapshots(id, numbers.into_iter().collect()).await.map_err(|e| e.message)
 }
 
-/// The snapshots of the exact workload, each with the oracle of its cut.
+/// The snapshots of the exact workload, each with the oracle of its snapshot point.
 #[derive(Default)]
 pub struct Album {
     all: Vec<(Snapshot, Oracle, Comparer)>,
@@ -114,7 +115,7 @@ impl Album {
         self.excuse(world, done)
     }
 
-    /// Records the result of a cut.
+    /// Records the result of a snapshot point.
     pub(super) fn add(
         &mut self,
         world: &mut World,
@@ -268,7 +269,7 @@ async fn fill(fs: &FileSystem, blocks: u64, rng: &mut Rng) -> fs::Result<()> {
 async fn delete_all(world: &World) -> Result<(), String> {
     let (node, fs) = world.node(0).zip(world.fs(0)).ok_or("n1 is down")?;
     loop {
-        // The cut of a program that has ended may still be under way.
+        // The snapshot point of a program that has ended may still be under way.
         sleep(Duration::from_secs(20)).await;
         let (slots, config, snapshots) =
             (fs.open_slots().await.map_err(|e| e.to_string())?, node.config(), fs.disk().snapshots());

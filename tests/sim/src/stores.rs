@@ -1,11 +1,12 @@
-//! A store of `pulsar kv` on simulated nodes, with clients on each, under the faults of `seats` and failures of all power.
+//! A store of `pulsar kv` on simulated nodes, with clients on each, under the faults of `resource_groups` and failures of all
+//! power.
 //!
 //! The run checks:
 //! - One order explains all replies. So no acknowledged write is lost, none counts twice, and no read is old.
 //! - Large values survive the compactions that they cause.
 //! - After one node has failed for good, a client of another node only waits.
 
-use super::seats::{FAIL_OVER_MAX, RETURN_MAX, Run, apply_all};
+use super::resource_groups::{FAIL_OVER_MAX, RETURN_MAX, Run, apply_all};
 use super::world::World;
 use cluster::testing::Rng;
 use node::report::status::ServiceState;

@@ -148,7 +148,7 @@ async fn write_around(world: &mut World, meanwhile: impl AsyncFnOnce(&mut World)
 }
 
 #[test]
-fn a_cut_discards_early_data() {
+fn a_snapshot_discards_early_data() {
     with_cluster(3, async |world| {
         let snapshot_point =
             async |world: &mut World| drop(super::snapshots::take(world.node(1).expect("a node"), 1).await.expect("a cut"));

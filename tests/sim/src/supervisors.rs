@@ -1,4 +1,4 @@
-//! The simulated machine of the services. Its keepers run the product's core, and their programs only exist or not.
+//! The simulated machine of the services. Its supervisors run the product's core, and their programs only exist or not.
 //!
 //! One [`Floor`] sees all machines, so it notices each moment in which two of them run the same thing.
 
@@ -21,11 +21,11 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// The longest time between two steps of a keeper.
+/// The longest time between two steps of a supervisor.
 const TICK: Duration = Duration::from_millis(250);
-/// The longest delay of a keeper on a busy machine, in milliseconds.
+/// The longest delay of a supervisor on a busy machine, in milliseconds.
 const LAG_MS: u64 = 40;
-/// A node may start programs for this long after it has withdrawn its consent, with the orders that its keepers have.
+/// A node may start programs for this long after it has withdrawn its consent, with the orders that its supervisors have.
 const CONSENT_LAG: Duration = Duration::from_secs(12);
 
 type Connection = (mpsc::Sender<Report>, mpsc::Receiver<Directive>);
@@ -55,9 +55,9 @@ struct Host {
     refuses_since: Option<Instant>,
     /// Whether the commands of the services can start here.
     has_programs: bool,
-    /// Until then, neither its keepers nor their programs run.
+    /// Until then, neither its supervisors nor their programs run.
     frozen_until: Instant,
-    /// Until then, its daemon's messages do not reach the keepers.
+    /// Until then, its daemon's messages do not reach the supervisors.
     mute_until: Instant,
     supervisors: BTreeMap<Name, Process>,
 }
@@ -97,9 +97,9 @@ impl Floor {
         self.hosts[node].supervisors.clear();
     }
 
-    pub(super) fn freeze(&mut self, node: usize, time: Duration, with_keepers: bool) {
+    pub(super) fn freeze(&mut self, node: usize, time: Duration, with_supervisors: bool) {
         let host = &mut self.hosts[node];
-        *if with_keepers { &mut host.frozen_until } else { &mut host.mute_until } = Instant::now() + time;
+        *if with_supervisors { &mut host.frozen_until } else { &mut host.mute_until } = Instant::now() + time;
     }
 
     pub(super) fn allow(&mut self, node: usize, allows: bool) {
@@ -111,11 +111,11 @@ impl Floor {
         self.hosts[node].has_programs = has_programs;
     }
 
-    /// Ends a keeper, or one of its programs.
-    pub(super) fn crash_something(&mut self, node: usize, is_keeper: bool) {
+    /// Ends a supervisor, or one of its programs.
+    pub(super) fn crash_something(&mut self, node: usize, is_supervisor: bool) {
         let supervisors = &mut self.hosts[node].supervisors;
         let Some(group) = self.rng.pick(&Vec::from_iter(supervisors.keys().cloned())).cloned() else { return };
-        if is_keeper {
+        if is_supervisor {
             supervisors.remove(&group);
         } else if let Some((member, _)) = &supervisors[&group].shim {
             member.lock().program().crash();
@@ -149,14 +149,14 @@ impl Floor {
             .collect()
     }
 
-    /// Looks for a permit, a program or an address that two keepers have.
+    /// Looks for a service lease, a program or an address that two supervisors have.
     fn check(&mut self) {
         let mut owners = BTreeMap::new();
         for (node, host) in self.hosts.iter().enumerate() {
             for (group, supervisor) in &host.supervisors {
                 let mut things =
                     Vec::from_iter((host.clock.now() < supervisor.core.until()).then(|| format!("a permit for {group}")));
-                // A machine that thaws may run its programs until its keeper has had its turn. The manual names that limit.
+                // A machine that thaws may run its programs until its supervisor has had its turn. The manual names that limit.
                 if !supervisor.is_frozen && host.frozen_until + Duration::from_millis(2 * LAG_MS) <= Instant::now() {
                     for (name, member) in &supervisor.programs {
                         things.push(format!("the program of {name}"));
@@ -172,7 +172,7 @@ impl Floor {
         }
     }
 
-    /// Steps a keeper. Returns its report, and the time until its next step. `None` if it has ended.
+    /// Steps a supervisor. Returns its report, and the time until its next step. `None` if it has ended.
     fn step(
         &mut self,
         node: usize,
@@ -184,10 +184,10 @@ impl Floor {
         let supervisor = host.supervisors.get_mut(group).filter(|supervisor| supervisor.news.same_channel(&own))?;
         match (&mut input, self.planted) {
             (Input::Gone(name), _) => (_, supervisor.shim) = (supervisor.programs.remove(name), None),
-            (Input::Directive(Directive { service_lease, .. }), Some(Planted::LongPermits)) => {
+            (Input::Directive(Directive { service_lease, .. }), Some(Planted::LongServiceLeases)) => {
                 service_lease.until = service_lease.until + 2 * TICK
             }
-            (Input::Directive(Directive { service_lease, .. }), Some(Planted::SurvivingKeepers)) => {
+            (Input::Directive(Directive { service_lease, .. }), Some(Planted::SurvivingSupervisors)) => {
                 service_lease.expects_restart = true
             }
             _ => {}
@@ -242,7 +242,7 @@ fn needs_program(spec: &Spec) -> bool {
     spec.has_program() && spec.troupe.is_none()
 }
 
-/// The keeper's process.
+/// The supervisor's process.
 async fn keep(machine: SimMachine, group: Name, own: mpsc::WeakUnboundedSender<News>, mut news: mpsc::UnboundedReceiver<News>) {
     let (mut daemon, mut pause, mut told) = (None::<Connection>, TICK, None);
     loop {

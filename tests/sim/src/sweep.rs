@@ -146,7 +146,7 @@ async fn work(world: &mut World, programs: &mut Programs) -> Result<(), String> 
     }
 }
 
-/// Returns when the gate is closed.
+/// Returns when the power switch is closed.
 async fn closed(power_switch: &PowerSwitch) {
     while !power_switch.is_closed() {
         tokio::time::sleep(Duration::from_millis(1)).await;

@@ -32,7 +32,7 @@ enum Fault {
     Reboot,
 }
 
-/// A program that no loss bars, so only the fence stops it.
+/// A program that no loss blocks, so only the fence stops it.
 struct Program(Ino);
 
 impl Author for Program {
@@ -154,7 +154,7 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
     world.until("all copies are in sync", World::in_sync).await
 }
 
-/// The account of a removed volume must leave the ledger.
+/// The account of a removed volume must leave the quota file.
 async fn remove_one(world: &World) -> Result<(), String> {
     let (fs, caller) = (mounted(world, 0)?, Caller::default());
     let gone = Volume::new(world, 0, "gone".into()).await?;

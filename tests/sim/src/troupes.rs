@@ -1,4 +1,5 @@
-//! Two troupes on simulated nodes, under the faults of `seats` and failures of all power. The first one calls the second one.
+//! Two troupes on simulated nodes, under the faults of `resource_groups` and failures of all power. The first one calls the
+//! second one.
 //!
 //! The callers repeat each call with its id until it has an answer. The run checks:
 //! - The replies show one order, in which each call counts once, and a void one never. So no lie has won.
@@ -7,7 +8,7 @@
 //! - After the leader's node has failed for good, a caller only waits.
 
 use super::Planted;
-use super::seats::{FAIL_OVER_MAX, RETURN_MAX, Run, apply_all};
+use super::resource_groups::{FAIL_OVER_MAX, RETURN_MAX, Run, apply_all};
 use super::shims::Traits;
 use super::world::World;
 use cluster::testing::Rng;

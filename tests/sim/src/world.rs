@@ -56,7 +56,7 @@ pub struct WorldOptions {
     pub regions: Option<u64>,
     /// Whether the nodes have the default cache and the automatic collector.
     pub has_defaults: bool,
-    /// The factor by which turns and other short waits for tokens are longer, to match a slow network.
+    /// The factor by which time slices and other short waits for tokens are longer, to match a slow network.
     pub slowdown: u32,
     /// The feature level of the first node's program, until that node restarts.
     pub level: Level,
@@ -76,7 +76,7 @@ impl WorldOptions {
             disk: DiskOptions { power_switch, ..DiskOptions::default() },
             planted: None,
             pooled: false,
-            // This leaves room for the copies of a leaving node.
+            // This leaves space for the copies of a leaving node.
             regions: Some(nodes as u64 + 1),
             has_defaults: false,
             slowdown: 1,
@@ -116,7 +116,7 @@ pub struct World {
     pub rng: Rng,
     /// How many times each event happened.
     pub coverage: BTreeMap<&'static str, u64>,
-    /// All messages, writes and flushes pass through this gate.
+    /// All messages, writes and flushes pass through this power switch.
     pub power_switch: PowerSwitch,
     pub(super) nodes: Vec<Machine>,
     pub(super) fs: FsId,

@@ -1,7 +1,7 @@
 //! Nodes freeze or are cut off, and come back.
 
+use crate::blocking::pause_at_once;
 use crate::common::{LONG, write_synced};
-use crate::fences::pause_at_once;
 use harness::cluster::{Options, RealCluster, clock, sh, within};
 use harness::locker::{Worker, ok};
 use harness::sys::{self};

@@ -1,7 +1,7 @@
 //! Daemons that crash while programs use their mounts. `PULSAR_CRASHES` sets the number of crashes under load.
 
+use crate::blocking::{crash_at_once, worker};
 use crate::common::*;
-use crate::fences::{crash_at_once, worker};
 use crate::handover::{cluster, contents, locked, open};
 use harness::cluster::{RealCluster, clock, sh, within};
 use harness::locker::ok;
@@ -53,13 +53,13 @@ fn files_and_locks_survive_a_crash() {
     sh(&mount, "mkdir d; touch d/a d/b; echo old | tee read > reread; echo kept > removed");
     let [read, mut removed] = ["read", "removed"].map(|name| open(&mount.join(name)));
     let mut kept = locked(&mount.join("kept"));
-    // The loss of this lock bars its program.
+    // The loss of this lock blocks its program.
     sh(&mount, "touch visited");
     let mut visited = worker(&mount.join("visited"));
     assert_eq!(visited.ask("flock 0 ex"), ok());
     let listing = fs::read_dir(mount.join("d")).expect("a directory");
     sh(&mount, "rm removed");
-    // The new daemon must give its holder all that it has inherited.
+    // The new daemon must give its descriptor keeper all that it has inherited.
     pulsar(&cluster, 1, &["restart"]);
     for text in ["new", "two"] {
         removed.write_all(text.as_bytes()).and_then(|()| removed.sync_all()).expect("a write");

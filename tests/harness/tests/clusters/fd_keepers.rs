@@ -1,4 +1,4 @@
-//! Starts that fail, and holders that end. Programs must keep their open files.
+//! Starts that fail, and descriptor keepers that end. Programs must keep their open files.
 
 use crate::common::*;
 use crate::handover::{cluster, contents, locked, open};
@@ -10,7 +10,7 @@ use std::io::Write;
 use std::net::{TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The processes that have a socket in the first node's directory of holders.
+/// The processes that have a socket in the first node's directory of descriptor keepers.
 fn fd_keepers(cluster: &RealCluster) -> Vec<i32> {
     let sockets = fs::read_dir(cluster.dir().join("state/n1/control.holders")).into_iter().flatten().flatten();
     sockets.filter_map(|socket| socket.file_name().to_str()?.split('-').next()?.parse().ok()).collect()
@@ -52,7 +52,7 @@ fn a_failed_restart_loses_nothing() {
     assert_eq!(contents(&kept).expect("a read"), b"not synced");
     assert_eq!(sh(&other, "flock -n kept echo unlocked || wc -c < log"), format!("{appended}\n"));
 
-    // A restart replaces the holder, which would otherwise keep the old program.
+    // A restart replaces the descriptor keeper, which would otherwise keep the old program.
     let before = fd_keepers(&cluster);
     pulsar(&cluster, 1, &["restart"]);
     assert!(fd_keepers(&cluster).len() == 1 && fd_keepers(&cluster) != before);
@@ -86,7 +86,7 @@ fn a_daemon_outside_its_cluster_restarts() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn a_dead_holder_is_replaced() {
+fn a_dead_fd_keeper_is_replaced() {
     let Some(cluster) = cluster() else { return };
     sh(&cluster.mount(1), "echo kept > file; sync file");
     let file = open(&cluster.mount(1).join("file"));
@@ -107,7 +107,7 @@ fn nested_mounts_restart_after_a_crash() {
     sh(&cluster.mount(1), "mkdir inner; sync inner .");
     pulsar(&cluster, 1, &["mount", "dev", &cluster.mount(1).join("inner").display().to_string()]);
     for _ in 0..3 {
-        crate::fences::crash_at_once(&cluster, 1);
+        crate::blocking::crash_at_once(&cluster, 1);
         pulsar(&cluster, 1, &["start"]);
         soon("the start", || cluster.status(1).is_some_and(|status| status["mounts"][1].is_object()));
         pulsar(&cluster, 1, &["restart"]);

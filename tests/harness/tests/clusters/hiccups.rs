@@ -1,7 +1,7 @@
 //! A node is declared dead for a moment. Its programs only pause, unless another node has used their files.
 
+use crate::blocking::daemon;
 use crate::common::{pulsar, refused, wait_events};
-use crate::fences::daemon;
 use crate::services::{add, on, owner_after};
 use harness::cluster::{Options, RealCluster, sh};
 use harness::locker::{Worker, ok};

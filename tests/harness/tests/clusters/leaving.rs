@@ -110,7 +110,7 @@ fn first_node_leaves_after_its_copies() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn disks_of_lost_nodes_are_adopted() {
-    // The file system is reserved, so that the other disks have no room for more copies.
+    // The file system is reserved, so that the other disks have no space for more copies.
     let cluster = RealCluster::up(&Options { reserve: true, ..Options::default() });
     let load = Load::start(cluster.mount(2).join("load"));
     let disk = cluster.disk(3).display().to_string();
@@ -131,7 +131,7 @@ fn disks_of_lost_nodes_are_adopted() {
     wait_whole_on_two(&cluster);
     let files = load.stop();
     check(cluster.mount(2).join("load"), files);
-    // There is room for its copies on the other disk.
+    // There is space for its copies on the other disk.
     pulsar(&cluster, 1, &["mkfs", "scratch", "--copies", "1", "--size", "64M"]);
     refused(&cluster, 1, &["fs", "delete", "nothing", "--yes"], "there is no file system nothing");
     refused(&cluster, 1, &["fs", "delete", "dev", "--yes"], "is in use");
@@ -144,7 +144,7 @@ fn disks_of_lost_nodes_are_adopted() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn removed_disks_are_emptied_first() {
-    // The file system is reserved, so that the other disks have no room for more copies.
+    // The file system is reserved, so that the other disks have no space for more copies.
     let cluster = RealCluster::up(&Options { reserve: true, ..Options::default() });
     let load = Load::start(cluster.mount(1).join("load"));
     refused(&cluster, 1, &["disk", "remove", "d3"], "room");

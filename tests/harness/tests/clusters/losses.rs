@@ -16,7 +16,7 @@ fn causes(cluster: &RealCluster, node: usize) -> Vec<String> {
     report["items"].as_array().expect("items").iter().filter_map(|loss| Some(loss["cause"].as_str()?.to_owned())).collect()
 }
 
-/// Appends to a file on the first node, and kills daemons before the data starts for the disks. Their holders stay.
+/// Appends to a file on the first node, and kills daemons before the data starts for the disks. Their descriptor keepers stay.
 fn write_and_kill(cluster: &RealCluster, nodes: &str) {
     let victims = format!("victims=$(cut -d' ' -f1 state/n[{nodes}]/data/pulsard.pid)");
     let write = "echo old > n1/secret; sync n1/secret; exec 3>>n1/secret; echo new >&3";
@@ -56,14 +56,14 @@ fn losses_stay_until_they_are_acknowledged() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn holders_tell_of_losses_when_they_end() {
+fn fd_keepers_report_losses_when_they_end() {
     let Some(cluster) = crate::handover::cluster() else { return };
     write_and_kill(&cluster, "1");
     refused(&cluster, 1, &["stop"], "is lost: pulsard crashed");
     sh(cluster.dir(), "sed -i '1i hold_s = 1' state/n1/pulsar.toml");
     cluster.start(&[1]);
     write_and_kill(&cluster, "1");
-    // This call ends with the holder.
+    // This call ends with the descriptor keeper.
     sh(cluster.dir(), "! mkdir n1/late");
     cluster.start(&[1]);
     assert_eq!(causes(&cluster, 2), ["crash", "crash"]);

@@ -3,6 +3,7 @@
 
 mod absences;
 mod backup;
+mod blocking;
 mod callers;
 mod checkpoints;
 mod collector;
@@ -14,7 +15,6 @@ mod damage;
 mod devices;
 mod faults;
 mod fd_keepers;
-mod fences;
 mod flow;
 mod formats;
 mod guards;

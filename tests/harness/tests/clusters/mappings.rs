@@ -1,7 +1,7 @@
 //! Shared and private mappings (`mmap`) of one file on several nodes: the data that they show, and the fate of stores into
 //! them. The tests need root and /dev/fuse. `ci` runs them.
 
-use crate::fences::pause_at_once;
+use crate::blocking::pause_at_once;
 use harness::cluster::{Options, RealCluster, clock};
 use harness::sys::{self, LockKind, LockMode, Mapping};
 use nix::libc;

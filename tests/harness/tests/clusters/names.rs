@@ -103,7 +103,7 @@ fn changes_leave_paths_and_inner_mounts_alone() {
     assert_eq!(seen.lines().map(PathBuf::from).collect::<Vec<_>>(), ["cwd", "open", "cwd"].map(|name| top.join(name)));
 }
 
-/// The record that the name was missing has expired, but may still be in the ledger.
+/// The record that the name was missing has expired, but may still be in the mount state.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn restarts_leave_new_inner_mounts_alone() {
@@ -143,10 +143,10 @@ fn churn(dir: &Path) {
     File::create_new(&path).and_then(|_| fs::remove_file(&path)).expect("no program sees ESTALE");
 }
 
-/// The notification about a name needs the directory's lock, and its holder may wait at the gate.
+/// The notification about a name needs the directory's lock, and its holder may wait at the name barrier.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn lock_holders_get_past_a_gate() {
+fn lock_holders_pass_a_name_barrier() {
     let cluster = RealCluster::up(&Options::default());
     for trial in 0..20 {
         let [here, there] = [1, 2].map(|node| cluster.mount(node).join(trial.to_string()));
@@ -163,7 +163,7 @@ fn lock_holders_get_past_a_gate() {
 /// The kernel cannot forget a file that is in use, and this holder of the lock blocks the notification.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn blocked_gates_leak_no_old_name() {
+fn blocked_barriers_leak_no_old_name() {
     let cluster = RealCluster::up(&Options::default());
     let [here, there] = [1, 2].map(|node| cluster.mount(node));
     sh(&cluster.mount(3), "touch x y; sync .");
@@ -178,7 +178,7 @@ fn blocked_gates_leak_no_old_name() {
     assert_eq!(sh(&there, "stat -c %a x"), "604\n");
 }
 
-/// This call takes the directory's lock before it meets the gate.
+/// This call takes the directory's lock before it meets the name barrier.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn lock_holders_wait_for_no_expiry() {
@@ -200,7 +200,7 @@ fn lock_holders_wait_for_no_expiry() {
 /// Each of them holds the directory's lock in turn.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn hundreds_of_threads_pass_one_gate() {
+fn hundreds_of_threads_pass_one_barrier() {
     let cluster = RealCluster::up(&Options::default());
     let [here, there] = [1, 2].map(|node| cluster.mount(node));
     let start = std::sync::Barrier::new(601);
@@ -250,7 +250,7 @@ fn busy_directories_show_no_old_name() {
     });
 }
 
-/// A rename passes the gates, and then waits for the kernel's lock for renames between directories.
+/// A rename passes the name barriers, and then waits for the kernel's lock for renames between directories.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_waiting_rename_wins_no_claim() {

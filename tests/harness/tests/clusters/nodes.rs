@@ -284,7 +284,7 @@ fn a_cut_off_node_loses_its_locks() {
     std::fs::write(&source, "bytes").expect("a file");
     let others = ["truncate 0 0", "allocate 0 100000", "copy 1 0 3"];
     let mut others = others.map(|what| (what, Worker::start(Path::new(LOCKS), &[&all[0].1[1], &source])));
-    // A loss of data would bar these processes, and hide what the loss of locks does.
+    // A loss of data would block these processes, and hide what the loss of locks does.
     crate::common::pulsar(&cluster, 2, &["sync"]);
     cluster.verb("cut", &[2]);
     for (kind, _, _, waiter) in &mut all {

@@ -79,7 +79,7 @@ fn a_cluster_moves_to_other_machines() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn removed_files_make_room_for_others() {
+fn removed_files_make_space_for_others() {
     let cluster = RealCluster::up(&Options::default());
     let (first, other) = (cluster.mount(1), cluster.dir().join("other"));
     pulsar(&cluster, 2, &["mkfs", "other"]);
@@ -91,7 +91,7 @@ fn removed_files_make_room_for_others() {
     sh(&first, "rm big");
     assert!(pulsar(&cluster, 1, &["fs", "trim", "dev", "--dry-run"]).contains("would give"));
     assert!(pulsar(&cluster, 1, &["fs", "set", "dev", "limit=256M"]).contains("back to the pool"));
-    // The nodes may still be clearing the space.
+    // The nodes may still be zeroing the space.
     cluster.wait_status(2, "df shows the space", SOON, |_| mib(&other) > 1000);
     sh(&other, "fallocate -l 1000M big; sync big");
     pulsar(&cluster, 3, &["fsck", "dev"]);

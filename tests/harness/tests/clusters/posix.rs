@@ -184,7 +184,7 @@ fn a_file_has_5468_names_at_most() {
         assert!(sys::path_limit(mount, libc::_PC_LINK_MAX).expect("pathconf") <= NAMES as i64);
         assert_eq!(sys::path_limit(mount, libc::_PC_NAME_MAX).expect("pathconf"), 255);
     }
-    // At the limit, names can still be changed, and removing one makes room for another.
+    // At the limit, names can still be changed, and removing one makes space for another.
     fs::rename(there.join(name(2)), there.join("other")).expect("a rename");
     fs::remove_file(there.join(name(3))).expect("the removal succeeds");
     assert_eq!(fs::metadata(here.join("other")).expect("the file exists").nlink(), NAMES - 1);
@@ -536,7 +536,7 @@ fn xattr_calls(dir: &Path) -> Vec<(String, Said)> {
     out
 }
 
-/// Tests values and lists of 64 KiB, for which only some local file systems have room.
+/// Tests values and lists of 64 KiB, for which only some local file systems have space.
 fn large_xattrs(dir: &Path) {
     let file = dir.join("large");
     fs::write(&file, "bytes").expect("a file");

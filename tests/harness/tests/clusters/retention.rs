@@ -84,7 +84,7 @@ fn the_list_shows_dates_of_expiry() {
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn a_lost_cut_is_tried_again() {
+fn a_failed_snapshot_is_tried_again() {
     run(RIVALS);
 }
 

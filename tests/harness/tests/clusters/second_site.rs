@@ -129,7 +129,7 @@ pulsar snapshot restore copy a; echo mine >>copy/f
 refused 'M /f' pulsar receive copy <stream; test "$(cat copy/f | tr '\n' ' ')" = 'old mine '
 "#;
 
-/// `rsync` has filled the target, which has no room to stage a new version of its largest file.
+/// `rsync` has filled the target, which has no space to stage a new version of its largest file.
 const ADOPTION: &str = r#"
 mount -t tmpfs -o size=5M none copy; trap 'umount -l copy' EXIT
 mkdir -p n1/sub/d; seq 500000 >n1/sub/big; echo text >n1/sub/d/f; echo x >n1/sub/x.tmp; rsync -a n1/sub/ copy; echo more >>n1/sub/d/f

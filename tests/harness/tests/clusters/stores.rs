@@ -249,7 +249,7 @@ fn a_full_pool_refuses_only_growth() {
     assert!(is_full, "after {count} values");
     assert_eq!([caller.ask("del 0"), caller.ask("dbsize")], ["1".into(), (20 + count - 1).to_string()]);
     soon("status tells", || {
-        // A failed compaction returns its space, so the pool can have room again.
+        // A failed compaction returns its space, so the pool can have space again.
         if caller.ask(&format!("set again {value}")) == "OK" {
             inside(&cluster, 1, "cat /dev/zero >>n1/filler 2>/dev/null || sync n1/filler");
         }

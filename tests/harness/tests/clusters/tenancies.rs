@@ -1,7 +1,7 @@
 //! Tenancies through the control socket, and the fence in a real mount.
 
+use crate::blocking::daemon;
 use crate::common::{LONG, pulsar, refused, soon};
-use crate::fences::daemon;
 use harness::cluster::{Options, RealCluster, sh};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};

@@ -77,7 +77,7 @@ fn helpers_and_daemons_of_both_versions_agree() {
     mount(&previous);
     assert!(!advises());
     works("old-helper");
-    // A crash that undoes the removal would bar this test's session.
+    // A crash that undoes the removal would block this test's session.
     sh(dir, "sync -f n1");
     for end in ["crash", "stop"] {
         cluster.verb(end, &[1]);

@@ -1,7 +1,7 @@
 //! A model of one search for space. The file system has at most one free block, and the pool at most one extension.
 //!
 //! Between any two moves of the search, other nodes take that space without using it up, or give it back to the pool. A disk
-//! hangs, the clearing stalls, and the node loses its lease.
+//! hangs, the zeroing stalls, and the node loses its lease.
 //!
 //! Excludes: the tokens of regions, which have their own model, and the place of the block in its region.
 

@@ -26,10 +26,10 @@ use std::time::Duration;
 const OBJECT: ObjectId = ObjectId::Inode(1 << 32 | 1);
 /// The block that each exclusive operation changes, and that each operation caches.
 const BLOCK: Extent = Extent { start: BlockNo { mirror: MirrorId(1), index: 2 }, len: 1 };
-/// The links do not depend on time here. Only the timers of the turns advance a holder's clock.
+/// The links do not depend on time here. Only the timers of the time slices advance a holder's clock.
 const NOW: Instant = Instant(0);
-/// A turn outlasts two pauses among writers, and otherwise one.
-const TURNS: SliceTimes = SliceTimes { pause: PAUSE, brief: PAUSE, long: PAUSE.saturating_mul(2) };
+/// A time slice outlasts two pauses among writers, and otherwise one.
+const TIME_SLICES: SliceTimes = SliceTimes { pause: PAUSE, brief: PAUSE, long: PAUSE.saturating_mul(2) };
 const PAUSE: Duration = Duration::from_nanos(1);
 
 /// The limits of a check.
@@ -43,14 +43,14 @@ struct TokenModel {
     breaks: u8,
     /// Number of nodes that die.
     deaths: u8,
-    /// The times of the turns.
+    /// The times of the time slices.
     time_slices: SliceTimes,
     /// Whether each node prefetches the token once.
     prefetches: bool,
     /// Whether the cluster reaches `Level::SHARING` only during the run.
     is_upgrading: bool,
-    /// A planted bug: the timer of a turn never fires.
-    endless_turns: bool,
+    /// A planted bug: the timer of a time slice never fires.
+    endless_time_slices: bool,
     /// A planted bug: a holder does not note the blocks that it changes.
     hides_changes: bool,
     /// A planted bug: a holder gives up a token before it has flushed, and while an operation still uses it.
@@ -74,7 +74,7 @@ struct Node {
     using: Option<Mode>,
     /// Revokes whose flush has not finished.
     flushing: VecDeque<(ObjectId, Option<Mode>, u64)>,
-    /// The ends of turns whose timers run.
+    /// The ends of time slices whose timers run.
     timers: VecDeque<Instant>,
     may_prefetch: bool,
     /// The epoch, the recovered layer and the level that the node has seen.
@@ -96,7 +96,7 @@ struct State {
     granted: u8,
     /// Whether a node has sent `Yield`.
     has_yielded: bool,
-    /// Whether an operation has begun in a turn, while a master waited for the token.
+    /// Whether an operation has begun in a time slice, while a master waited for the token.
     has_overtaken: bool,
     /// Whether a node has woken the block.
     has_woken: bool,
@@ -185,7 +185,7 @@ impl TokenModel {
                         state.has_woken |= woken.is_some();
                     }
                     Event::Disclaimed { .. } => node.cached = node.cached.filter(|cached| cached.asleep.is_none()),
-                    Event::TimeSlice { until, .. } if !self.endless_turns => node.timers.push_back(until),
+                    Event::TimeSlice { until, .. } if !self.endless_time_slices => node.timers.push_back(until),
                     Event::Unknown { object, seq, keep } => {
                         node.tokens.with(NOW, &mut step, |h, out| h.answer(object, seq, keep, out));
                     }
@@ -460,10 +460,10 @@ mod tests {
         operations: 2,
         breaks: 0,
         deaths: 0,
-        time_slices: TURNS,
+        time_slices: TIME_SLICES,
         prefetches: false,
         is_upgrading: false,
-        endless_turns: false,
+        endless_time_slices: false,
         hides_changes: false,
         early_release: false,
     };
@@ -499,7 +499,7 @@ mod tests {
 
     #[test]
     #[ignore = "long: has many states"]
-    fn turns_survive_a_broken_session() {
+    fn time_slices_survive_a_broken_session() {
         let states = check(TokenModel { breaks: 1, ..MODEL });
         eprintln!("{states} states");
         assert!(states > 10_000);
@@ -514,8 +514,8 @@ mod tests {
     }
 
     #[test]
-    fn the_checker_finds_endless_turns() {
-        assert!(finds(TokenModel { endless_turns: true, ..MODEL }, "each request is granted"));
+    fn the_checker_finds_endless_time_slices() {
+        assert!(finds(TokenModel { endless_time_slices: true, ..MODEL }, "each request is granted"));
     }
 
     #[test]

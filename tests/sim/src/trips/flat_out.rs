@@ -1,6 +1,7 @@
 //! Times the calls of nodes that work flat out on the same files, at a round trip of 1 ms.
 //!
-//! The simulator's timers have steps of 1 ms. So the network, the disks, the kernels and the turns are all slower by one factor.
+//! The simulator's timers have steps of 1 ms. So the network, the disks, the kernels and the time slices are all slower by one
+//! factor.
 
 use super::kernel::Kernel;
 use super::{ROUND_TRIP, World, disks, hand_overs, with_slowed_cluster};

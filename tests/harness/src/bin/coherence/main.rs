@@ -209,26 +209,26 @@ impl Matrix<'_> {
         }
         let here: Vec<Found> = cells.iter().map(|cell| near.look(looks::truth(cell.how))).collect();
 
-        let gate = Barrier::new(far.len());
+        let barrier = Barrier::new(far.len());
         let (others, (first, how)) = (far.split_off(1), far.remove(0));
         let (changed, seen) = thread::scope(|scope| {
-            let gate = &gate;
+            let barrier = &barrier;
             let follow = |(far, how): (_, &'static str)| {
                 scope.spawn(move || {
                     let far: &mut View = far;
                     let ready = get_ready(far, how);
                     // The first wait ends when all nodes are ready, the second one when the change has been made.
-                    gate.wait();
-                    gate.wait();
+                    barrier.wait();
+                    barrier.wait();
                     (ready, far.look(how))
                 })
             };
             let others: Vec<_> = others.into_iter().map(follow).collect();
             let ready = get_ready(first, how);
-            gate.wait();
+            barrier.wait();
             let since = clock();
             let changed = changes::change(what, near.dir(), turn).map(|()| clock().saturating_sub(since));
-            gate.wait();
+            barrier.wait();
             let mut seen = vec![(ready, first.look(how))];
             seen.extend(others.into_iter().map(|other| other.join().expect("a look panicked")));
             (changed, seen)

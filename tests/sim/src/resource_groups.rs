@@ -1,7 +1,7 @@
 //! Services on simulated nodes, under cuts, freezes, crashes, restarts and wrong clocks, while an administrator changes them.
 //!
 //! The run checks:
-//! - No two keepers have a permit for one seat, or run one program or address (`supervisors`).
+//! - No two supervisors have a service lease for one resource group, or run one program or address (`supervisors`).
 //! - After the faults, each service runs exactly once, and `status` on each node names its place.
 //! - The same holds soon after one node has failed for good.
 //! - A restart of each daemon starts no program.

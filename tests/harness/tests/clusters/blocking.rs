@@ -79,7 +79,7 @@ pub(crate) fn worker(path: &Path) -> Worker {
 /// semantics.md: "All processes of that session get `EIO` for each change."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
-fn a_crash_bars_the_sessions_it_undoes() {
+fn a_crash_blocks_the_sessions_it_undoes() {
     let Some(cluster) = cluster() else { return };
     sh(&cluster.mount(1), "mkdir d; touch d/job d/file; sync d/file d .");
     let [mut careful, mut careless] = [(); 2].map(|()| Session::start(&cluster));
@@ -101,7 +101,7 @@ fn a_crash_bars_the_sessions_it_undoes() {
     crash_at_once(&cluster, 1);
     cluster.start(&[1]);
     assert!(careless.is_refused("mkdir x"), "the bar outlives the daemon");
-    // The last search for barred programs may have met that `mkdir`.
+    // The last search for blocked programs may have met that `mkdir`.
     cluster.wait_status(3, "it names the barred program", SOON, |status| {
         status["barred"][0]["pid"] == careless.0.id()
             && status["writes_accepted"]["text"].as_str().is_some_and(|text| text.starts_with("not from 1 barred program(s): sh"))

@@ -1,15 +1,16 @@
-//! A model of a seat's hand-over between two nodes. The owner's daemon sends permits, restarts, crashes or is cut off at any moment.
-//! Its messages and its writes are late or lost. The other node takes the lock as early as the cluster allows.
+//! A model of a resource group's hand-over between two nodes. The owner's daemon sends service leases, restarts, crashes or is
+//! cut off at any moment. Its messages and its writes are late or lost. The other node takes the lock as early as the cluster
+//! allows.
 //!
 //! It checks in every state that the old programs stand still once the successor has started.
 //!
-//! Excludes: the locks and the leases, which have their own models. A keeper acts within half a grace.
+//! Excludes: the locks and the leases, which have their own models. A supervisor acts within half a grace.
 
 use cluster::Instant;
 use cluster::Timing;
 use services::groups::handover::{Mark, Marking, Tenure};
 use services::messages::{Directive, ServiceLease};
-use services::programs::supervisor::{Action as KeeperAction, Input, Supervisor};
+use services::programs::supervisor::{Action as SupervisorAction, Input, Supervisor};
 use stateright::{Model, Property};
 use std::time::Duration;
 
@@ -24,17 +25,17 @@ enum Bug {
     NoWait,
     /// The successor takes the mark of a restart for an ordinary one.
     IgnoredMark,
-    /// The owner warns its keeper before the mark is durable.
+    /// The owner warns its supervisor before the mark is durable.
     EarlyWarning,
 }
 
 /// The bounds of a check.
 #[derive(Clone, Copy, Debug)]
-struct SeatModel {
+struct GroupModel {
     /// Number of time steps while the owner has the lock.
     steps: u8,
-    /// Number of permits.
-    permits: u8,
+    /// Number of service leases.
+    service_leases: u8,
     /// How often the owner plans a restart, or gives that up.
     plans: u8,
     /// The planted mistake.
@@ -57,9 +58,9 @@ struct State {
     daemon: Option<Daemon>,
     lease_until: Instant,
     supervisor: Supervisor,
-    /// A permit on its way to the keeper.
+    /// A service lease on its way to the supervisor.
     wire: Option<ServiceLease>,
-    /// Whether the keeper has yet to see the end of its daemon.
+    /// Whether the supervisor has yet to see the end of its daemon.
     is_closing: bool,
     old_programs_run: bool,
     mark: Mark,
@@ -67,7 +68,7 @@ struct State {
     successor: Option<Instant>,
     has_resumed: bool,
     steps: u8,
-    permits: u8,
+    service_leases: u8,
     plans: u8,
 }
 
@@ -78,14 +79,14 @@ compare_by_text!(State);
 #[allow(missing_docs)]
 enum Action {
     Pass,
-    /// The daemon renews its lease if it can, and issues a permit.
+    /// The daemon renews its lease if it can, and issues a service lease.
     ServiceLease,
     Deliver,
     Confirm,
     Plan,
     Write,
     Land,
-    /// The daemon's process ends. The flag says whether its last permit still reaches the keeper.
+    /// The daemon's process ends. The flag says whether its last service lease still reaches the supervisor.
     End(bool),
     /// The next daemon has inherited the lock.
     Resume,
@@ -94,19 +95,19 @@ enum Action {
 }
 
 impl State {
-    fn step_keeper(&mut self, input: Input) {
+    fn step_supervisor(&mut self, input: Input) {
         for action in self.supervisor.step(self.now, input) {
-            self.old_programs_run = action == KeeperAction::Thaw;
+            self.old_programs_run = action == SupervisorAction::Thaw;
         }
     }
 
-    /// Lets the keeper see all that has happened.
+    /// Lets the supervisor see all that has happened.
     fn catch_up(&mut self) {
         let input =
             self.wire.take().map_or(Input::Tick, |service_lease| Input::Directive(Directive { service_lease, orders: None }));
-        self.step_keeper(input);
+        self.step_supervisor(input);
         if std::mem::take(&mut self.is_closing) {
-            self.step_keeper(Input::DaemonGone);
+            self.step_supervisor(Input::DaemonGone);
         }
     }
 
@@ -115,7 +116,7 @@ impl State {
     }
 }
 
-impl Model for SeatModel {
+impl Model for GroupModel {
     type State = State;
     type Action = Action;
 
@@ -134,14 +135,14 @@ impl Model for SeatModel {
             successor: None,
             has_resumed: false,
             steps: self.steps,
-            permits: self.permits,
+            service_leases: self.service_leases,
             plans: self.plans,
         }]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         use Action::*;
-        // A permit that an owner issues after its lease ends no later than its last one.
+        // A service lease that an owner issues after its lease ends no later than its last one.
         match state.successor {
             _ if state.has_handed_over() => {}
             Some(_) => actions.extend([Pass, Deliver]),
@@ -161,7 +162,7 @@ impl Model for SeatModel {
             }
             Action::ServiceLease => {
                 let daemon = state.daemon.as_mut().filter(|_| last.wire.is_none())?;
-                (state.permits, state.lease_until) = (state.permits.checked_sub(1)?, state.now + timing.lease);
+                (state.service_leases, state.lease_until) = (state.service_leases.checked_sub(1)?, state.now + timing.lease);
                 let is_early = self.bug == Some(Bug::EarlyWarning);
                 let stored = if is_early { Some(daemon.tenure.marking(daemon.wants_restart)) } else { daemon.stored };
                 state.wire = Some(daemon.tenure.service_lease(state.lease_until, false, daemon.wants_restart, stored));
@@ -182,7 +183,7 @@ impl Model for SeatModel {
                 (daemon.stored, state.mark) = (Some(marking), marking.mark);
             }
             Action::End(arrives) => {
-                // Only a keeper that has confirmed the warning is left on purpose, and only then does the lock pass on.
+                // Only a supervisor that has confirmed the warning is left on purpose, and only then does the lock pass on.
                 state.has_resumed |= !state.daemon.take()?.tenure.is_warned();
                 (state.wire, state.is_closing) = (state.wire.filter(|_| arrives), true);
             }
@@ -205,7 +206,7 @@ impl Model for SeatModel {
                     _ => state.mark,
                 };
                 (state.daemon, state.successor) = (None, Some(state.now + mark.delay(&timing)));
-                (state.steps, state.permits, state.plans) = (0, 0, 0);
+                (state.steps, state.service_leases, state.plans) = (0, 0, 0);
             }
         }
         Some(state)
@@ -229,7 +230,7 @@ mod tests {
     use super::*;
     use stateright::Checker;
 
-    const MODEL: SeatModel = SeatModel { steps: 3, permits: 4, plans: 3, bug: None };
+    const MODEL: GroupModel = GroupModel { steps: 3, service_leases: 4, plans: 3, bug: None };
 
     #[test]
     fn two_owners_never_run_at_once() {
@@ -241,7 +242,7 @@ mod tests {
     #[test]
     fn the_checker_finds_hasty_successors() {
         for bug in [Bug::NoWait, Bug::IgnoredMark, Bug::EarlyWarning] {
-            let checker = SeatModel { bug: Some(bug), steps: 0, ..MODEL }.checker().spawn_bfs().join();
+            let checker = GroupModel { bug: Some(bug), steps: 0, ..MODEL }.checker().spawn_bfs().join();
             assert!(checker.discovery(SAFE).is_some(), "{bug:?}");
         }
     }
