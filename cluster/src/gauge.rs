@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;
 
-/// The packets of one batch.
+/// The number of packets in one batch.
 pub const BATCH_PACKETS: u32 = 32;
 /// The batches that count. Chance alone must never turn a loss of 15 % into [`PacketLoss::SEVERE`].
 const BATCHES: usize = 8;

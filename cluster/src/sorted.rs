@@ -413,7 +413,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     #[test]
-    fn they_match_trees_and_their_bytes() {
+    fn sorted_vectors_behave_and_encode_like_trees() {
         let mut random = Prng::new(1);
         let (mut map, mut set, mut tree, mut tree_set) = (VecMap::new(), VecSet::new(), BTreeMap::new(), BTreeSet::new());
         for value in 0..2000u64 {

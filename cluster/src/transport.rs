@@ -26,7 +26,7 @@ pub enum Channel {
     Raft = 2,
     /// Block writes and their acknowledgements, reads, resync: requests to disk servers and their answers.
     Mirror = 3,
-    /// Tokens.
+    /// Requests, grants and revocations of tokens.
     Token = 4,
     /// Cluster-wide byte-range locks.
     Lock = 5,

@@ -232,8 +232,8 @@ pub enum Command {
     HealNeediestFirst,
     /// A command that version 0.1 does not know. A daemon of that version stops when it meets one.
     Pool(PoolCommand),
-    /// What [`Command::NodesDown`] meant to the first release: the other in-sync copy need not have taken part in a recovery. The
-    /// upgrade of a store puts this into its log, and no node proposes it.
+    /// [`Command::NodesDown`] with its meaning in the first release: the other in-sync copy need not have taken part in a
+    /// recovery. The upgrade of a store puts this into its log, and no node proposes it.
     FirstNodesDown {
         /// See `NodesDown`.
         nodes: Vec<(NodeId, Incarnation)>,

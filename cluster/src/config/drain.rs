@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub enum Drainee {
     /// All disks of a node.
     Node(NodeId),
-    /// One disk.
+    /// One disk. The other disks of its node keep their copies.
     Disk(DiskId),
 }
 

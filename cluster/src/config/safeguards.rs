@@ -40,7 +40,7 @@ impl Config {
         self.safeguards.unacknowledged.keys().any(|id| self.belongs_to(*id, fs))
     }
 
-    /// Whether a file system must keep all its blocks and mirrors, because they may hold the remains of lost files.
+    /// Whether a file system must keep all its blocks and mirrors, because they may hold parts of lost files.
     #[must_use]
     pub fn keeps_remains(&self, fs: FsId) -> bool {
         self.has_unacknowledged_loss(fs) || !self.suspects(fs).is_empty()

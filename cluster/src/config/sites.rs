@@ -55,13 +55,13 @@ pub struct ReplicaOptions {
 /// The numbers of files that a copy lacks, wholly or in part.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lacks {
-    /// Those that the target has refused.
+    /// The files that the target has refused.
     pub files: u64,
-    /// Those without their owner or group.
+    /// The files without their owner or group.
     pub owners: u64,
-    /// Those without some extended attribute, access list or flag.
+    /// The files without some extended attribute, access list or flag.
     pub attributes: u64,
-    /// Those that differ for another reason.
+    /// The files that differ for another reason.
     pub differences: u64,
 }
 

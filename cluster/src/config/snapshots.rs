@@ -23,7 +23,7 @@ pub(super) const NO_SLOT: u8 = 0;
 const REPLICAS_MAX: usize = 16;
 /// The sentence of a [`ReplicaFailure`] begins with these words while the target has gaps. The configuration stores them.
 pub const HAS_GAPS: &str = "the copy lacks files that the target has refused; only a new directory makes it whole";
-/// These words lead from [`HAS_GAPS`] to a further failure.
+/// Joins [`HAS_GAPS`] and a further failure in one sentence.
 const BESIDES: &str = "; besides, ";
 
 /// The number of a snapshot within its file system, or a count of snapshot points. The first snapshot has the number 1.
@@ -57,7 +57,7 @@ pub enum Origin {
     /// An administrator.
     #[default]
     Manual,
-    /// The schedule.
+    /// The file system's schedule of snapshots.
     Schedule,
     /// The replication to this target.
     Replication(String),
@@ -93,10 +93,10 @@ pub struct Title {
     pub origin: Origin,
 }
 
-/// A snapshot.
+/// The configuration's record of a snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// Its number.
+    /// Orders the snapshots of its file system.
     pub number: SnapshotPoint,
     /// It sees the versions of blocks up to this counter.
     pub counter: u64,

@@ -33,7 +33,7 @@ pub enum Sizing {
 pub enum Step {
     /// A mirror gets an empty copy, which a resync fills.
     AddCopy {
-        /// The mirror.
+        /// The mirror that gets the copy.
         mirror: MirrorId,
         /// The disk of the new copy.
         disk: DiskId,

@@ -54,7 +54,7 @@ pub struct Term {
 /// The right of one user on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tenancy {
-    /// The node.
+    /// The node that may use the directory.
     pub node: NodeId,
     /// The directory's inode.
     pub dir: u64,
@@ -115,7 +115,7 @@ impl Tenancies {
         self.0.values().flatten()
     }
 
-    /// Those of a project.
+    /// The tenancies of a project.
     #[must_use]
     pub fn of(&self, project: u32) -> &[Tenancy] {
         self.0.get(&project).map_or(&[], Vec::as_slice)

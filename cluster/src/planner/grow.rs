@@ -32,7 +32,7 @@ type Pairs = VecMap<(NodeId, NodeId), u64>;
 /// A file system to create.
 #[derive(Clone, Debug)]
 pub struct NewFs {
-    /// Its name.
+    /// The name by which commands and mounts find the file system.
     pub name: String,
     /// Its random identity.
     pub uuid: [u8; 16],
@@ -212,8 +212,8 @@ impl Draft {
         nodes.iter().flat_map(|a| nodes.iter().map(move |b| (*a, *b))).for_each(|pair| *pairs.entry(pair).or_default() += size);
     }
 
-    /// Chooses the places of a new mirror. Running domains come first, and among them those with the most space. Where free
-    /// spaces are nearly equal, nodes that share little become partners, so that the rebuild of a node reads from all others.
+    /// Chooses the places of a new mirror. Running domains come first, and among them those with the most space. Where the free
+    /// space is nearly equal, nodes that share little become partners, so that the rebuild of a node reads from all others.
     fn lay_out(&self, fs: FsId, size: u64, pairs: &Pairs) -> Option<Vec<Place>> {
         let (domain_space, copies) =
             (self.space.domain_space(&self.config, fs), usize::from(self.config.filesystems.get(&fs)?.copies));

@@ -9,7 +9,7 @@ use std::ops::Range;
 /// The share of a full disk.
 pub(super) const FULL: u64 = 1 << 24;
 
-/// A disk of the pool.
+/// A disk, as the planner sees it.
 #[derive(Clone, Debug)]
 pub(super) struct PoolDisk {
     pub node: NodeId,
@@ -95,8 +95,8 @@ impl Space {
         free_space
     }
 
-    /// The free spaces of a file system. Nodes that lack its label have none. With fewer domains than copies, each node counts as
-    /// a domain, because the number of copies matters more than their spread.
+    /// The free space of each failure domain, for one file system. Nodes that lack its label have none. With fewer domains than
+    /// copies, each node counts as a domain, because the number of copies matters more than their spread.
     pub(super) fn domain_space(&self, config: &Config, fs: FsId) -> DomainSpace {
         let nodes = || self.0.values().map(|pool_disk| pool_disk.node);
         let mut domains: VecMap<_, _> = nodes().filter_map(|node| Some((node, config.domain_of(fs, node)?))).collect();
@@ -131,7 +131,7 @@ impl DomainSpace {
         sum.min(capacity(&self.all, copies))
     }
 
-    /// The free spaces after a domain has lost or got some space.
+    /// Records that a domain has lost or gained some space.
     pub(super) fn change(&mut self, domain: NodeId, serves: bool, regions: i64) {
         for domain_space in [Some(&mut self.all), serves.then_some(&mut self.serving)].into_iter().flatten() {
             domain_space.entry(domain).and_modify(|free_space| *free_space = free_space.saturating_add_signed(regions));

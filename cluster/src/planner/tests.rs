@@ -181,7 +181,7 @@ fn promises_hold_while_nodes_are_down() {
 
 /// Four file systems grow and shrink, and end at 60 % of the pool. Two nodes can hold 66 %.
 #[test]
-fn a_worn_pool_drains_and_heals() {
+fn a_fragmented_pool_drains_and_heals() {
     for seed in 0..40 {
         let (mut rng, mut config) = (Rng::new(seed), cluster(&[LARGE; 3], Level::OWN));
         let all: Vec<FsId> = (0..4).map(|_| create(&mut config, Sizing::Pooled(None), None).unwrap()).collect();

@@ -148,7 +148,7 @@ fn move_without_space_is_refused() {
 }
 
 #[test]
-fn cleared_space_is_reused() {
+fn zeroed_space_is_reused() {
     let mut config = cluster(2, 8);
     let all = create(&mut config, "all", 2, None);
     ok(&mut config, Command::FsDelete { fs: all });
@@ -204,7 +204,7 @@ fn stored_versions_are_read() {
 }
 
 #[test]
-fn suspect_space_is_cleared_before_reuse() {
+fn suspect_space_is_zeroed_before_reuse() {
     let mut config = cluster(2, 8);
     create(&mut config, "fs", 2, Some(u64::from(REGION)));
     let epoch = config.epoch;

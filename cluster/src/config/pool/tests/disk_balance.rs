@@ -53,7 +53,7 @@ fn disks_wait_for_consent_and_start() {
 }
 
 #[test]
-fn siblings_replace_no_lost_node() {
+fn sibling_disks_replace_no_lost_node() {
     let (mut config, mirror, other) = with_siblings();
     down(&mut config, other);
     assert!(!config.is_complete(&config.mirrors[&mirror]));
@@ -62,7 +62,7 @@ fn siblings_replace_no_lost_node() {
 }
 
 #[test]
-fn siblings_replace_no_drained_node() {
+fn sibling_disks_replace_no_drained_node() {
     let (mut config, mirror, other) = with_siblings();
     assert!(drain(&mut config, Drainee::Node(other), true));
     assert_eq!(holders(&config)[&mirror], 2);
