@@ -220,7 +220,7 @@ impl RaftCore {
             .then(|| Command::MemoryLost { node: node(id), memory: (id >> 32) as u32 })
     }
 
-    /// What this node knows of the configuration.
+    /// Reports this node's knowledge of the configuration.
     pub fn report(&self, disks: &OnDisks) -> Report {
         let memory = (self.raw.raft.id >> 32) as u32;
         let has_store = memory == 0 || self.raw.raft.raft_log.last_index() > 0;

@@ -12,7 +12,7 @@ use cluster::ids::Incarnation;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// One entry of the log.
+/// An entry of Raft's log, as the store keeps it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogEntry {
     /// Its position in the log. The first is 1.
@@ -25,7 +25,7 @@ pub struct LogEntry {
     pub data: Vec<u8>,
 }
 
-/// The kind of an entry.
+/// Says how Raft interprets an entry's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EntryKind {
     /// A request to the machine, or the empty first entry of a new leader.

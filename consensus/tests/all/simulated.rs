@@ -22,7 +22,7 @@ use std::time::Duration;
 /// The layers that the nodes have reported, each with the node, its incarnation and the epoch.
 type Reports = Arc<Mutex<BTreeSet<(NodeId, Incarnation, Epoch, Layer)>>>;
 
-/// A store that is slow.
+/// Delays the writes of a store.
 struct SlowStore {
     inner: Arc<MemoryStore>,
     rng: Mutex<Rng>,

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// What the leader has done.
+/// An action that the leader has taken.
 #[derive(Debug, PartialEq)]
 enum LeaderAction {
     Nothing,
@@ -147,7 +147,7 @@ fn loss_decides_about_a_broken_pair() {
 }
 
 #[test]
-fn each_return_needs_a_longer_calm() {
+fn each_return_waits_longer_without_loss() {
     let mut leader = Leader::with_data(3, 2);
     let members = leader.config.clone();
     for wait in [6000, 12_000, 24_000] {
