@@ -124,7 +124,7 @@ pub struct ScrubReport {
     pub unrepaired: u64,
 }
 
-/// Progress of a resync.
+/// Says how far a resync has got with one copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ResyncProgress {
     /// Number of blocks that were compared, and copied if they differed. It goes back to 0 only if the copy may have

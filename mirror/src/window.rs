@@ -38,7 +38,7 @@ impl Size {
 #[derive(Debug, Default)]
 struct Share {
     used: usize,
-    /// Bytes that have left while mirrors waited. They count as used until the next `next_round`, so that no newcomer takes them.
+    /// Bytes that have left while mirrors waited. They count as used until the next round, so that no newcomer takes them.
     freed: usize,
     /// A mirror that found space here, but not in another link. It may send here even if others have taken the space since.
     promised: Option<MirrorId>,

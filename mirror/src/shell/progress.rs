@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_lasts_while_a_source_serves() {
+    fn resync_progress_lasts_while_a_source_serves() {
         let kept = Place { agreed: 500, intact: 500 };
         assert_eq!(place_after(1, &[&|_| {}, &restart(3)]), kept);
         assert_eq!(place_after(2, &[&restart(2)]), kept);

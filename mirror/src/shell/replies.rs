@@ -18,7 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The bytes of replies that one disk reads for one peer, or that wait for space in the link.
 const PREPARED_BYTES: usize = 16 << 20;
-/// A reply of this size needs no turn. The number of questions limits the memory of such replies.
+/// A reply of this size never waits for the window. The number of questions limits the memory of such replies.
 const TINY_BYTES: usize = 8 * BLOCK_SIZE;
 /// The approximate size of a block's entry in a list of tags or changes.
 const ENTRY_BYTES: usize = 64;

@@ -53,7 +53,7 @@ async fn one_bad_tag_decides_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn syncing_copies_have_no_say() {
+async fn syncing_copies_refuse_no_write() {
     let mut world = owned(true).await;
     world.crash(2, 1);
     world.group.down(NodeId(2));

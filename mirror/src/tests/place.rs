@@ -88,7 +88,7 @@ async fn finished_copies_wait_for_no_long_resync() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn writes_behind_the_place_survive_epochs() {
+async fn writes_behind_a_resync_survive_epochs() {
     let world = half_way().await;
     for round in 2..6 {
         let writes = world.at(3).submit(M, group((0..128).map(|index| write(index, round)).collect()));
@@ -101,7 +101,7 @@ async fn writes_behind_the_place_survive_epochs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_missing_disk_loses_its_place() {
+async fn a_missing_disk_restarts_its_resync() {
     let world = half_way().await;
     world.group.apply(&Command::DiskMissing { disk: DiskId(2) });
     world.fill(M, 0..128, 2).await;
@@ -112,7 +112,7 @@ async fn a_missing_disk_loses_its_place() {
 
 /// The only source comes back with an older image of its disk. Nothing in the configuration shows that.
 #[tokio::test(start_paused = true)]
-async fn a_restored_source_voids_the_place() {
+async fn a_restored_source_restarts_the_resync() {
     let mut world = half_way().await;
     let image = world.disks[&1].fork();
     world.fill(M, 0..128, 2).await;
