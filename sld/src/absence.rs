@@ -1,4 +1,4 @@
-//! What a node does for another one that is absent, so that this one can keep its changes and locks when it returns. Pure.
+//! Helps an absent node to keep its changes and locks when it returns. Pure.
 //!
 //! It remembers what it has used (`history`), and for a minute it stays out of the absent node's way (`courtesy`).
 //!

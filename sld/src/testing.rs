@@ -227,7 +227,7 @@ impl MemoryDisk {
         self.with_timeline(|timeline| change(Arc::make_mut(&mut timeline.snapshots)))
     }
 
-    /// Takes a snapshot.
+    /// Takes a snapshot at once, without a cluster.
     pub fn take_snapshot(&self, title: Title) -> cluster::config::SnapshotPoint {
         self.change_snapshots(|all| all.add(all.made.next().0.into(), title))
     }

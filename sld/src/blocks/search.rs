@@ -145,7 +145,8 @@ pub struct Search {
     has_grown: bool,
     has_recalled: bool,
     is_in_suspects: bool,
-    /// What has held up the search last. It stays the cause during the next round, which only checks whether it is gone.
+    /// The last cause that has held up the search. It stays the cause during the next round, which only checks whether it is
+    /// gone.
     obstacle: Option<Cause>,
     /// The regions that this node has leased in vain, each with the number of free blocks that its mirror had reported.
     spent: VecMap<RegionId, u32>,
@@ -237,7 +238,7 @@ impl Search {
         self.began != (now.revision.max(now.entered), now.has_suspects)
     }
 
-    /// What the caller waits for during the current step.
+    /// The cause of the caller's wait during the current step.
     pub fn cause(&self) -> Cause {
         match self.last {
             Some(Next::AwaitCluster | Next::Grow) => Cause::Cluster,
@@ -325,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn only_new_free_blocks_give_hope() {
+    fn only_new_free_blocks_prolong_a_search() {
         let (mut search, region) = (Search::default(), (MirrorId(1), 0));
         assert!(search.has_hope(region, 1));
         search.note_spent(region, 2);

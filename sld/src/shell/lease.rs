@@ -47,7 +47,7 @@ impl Applicant {
 /// Which regions a node asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Asking {
-    /// Those that no node has. The node has no need yet.
+    /// The regions that no node has. The node has no need yet.
     Ahead,
     /// These, and its own again, because other nodes may have freed blocks there.
     Politely,

@@ -98,7 +98,7 @@ pub(super) struct ParkedLocks {
     pub(super) incarnation: Incarnation,
     /// All that the node had at its departure.
     pub(super) departed: Vec<Grant>,
-    /// Those that processes still hold.
+    /// The locks that processes still hold.
     pub(super) claims: Vec<Claim>,
 }
 

@@ -94,7 +94,7 @@ pub struct Return {
     pub why: BTreeSet<Forfeit>,
 }
 
-/// What a return has proved so far. The node loses all else.
+/// The changes and locks that a returning node may keep, as far as it has proved that. It loses all others.
 #[derive(Default)]
 struct Proof {
     /// The objects on which the node has taken its locks again, and no other node has had a conflicting one.

@@ -104,7 +104,7 @@ impl Lists {
     }
 }
 
-/// What each former holder of a master's objects has missed.
+/// The changes that each former holder of a master's objects has missed.
 #[derive(Clone)]
 pub(super) struct Sleepers {
     objects: LruCache<ObjectId, Lists>,

@@ -197,8 +197,8 @@ impl Entry {
         self.time_slice.as_ref().is_some_and(|time_slice| time_slice.is_for_change || self.has_changed)
     }
 
-    /// Ends the time slice if a revoke has waited long enough for it. Otherwise returns the time for a timer, if the time slice
-    /// needs one.
+    /// Ends the time slice if a revoke has waited long enough for it. Otherwise returns the time for a timer, if the slice needs
+    /// one.
     fn advance_time_slice(&mut self, now: Instant, times: SliceTimes, hears_of_readers: bool, is_kept: bool) -> Option<Instant> {
         let keep = self.revoke?;
         let is_in_use = self.used() || !self.queue.is_empty();

@@ -88,7 +88,7 @@ fn clear(world: &World, mirror: MirrorId) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn writers_wait_while_space_is_cleared() {
+async fn writers_wait_while_space_is_zeroed() {
     let world = pooled().await;
     release_all(&world).await;
     let disk = world.disk(1);

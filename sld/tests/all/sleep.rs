@@ -100,7 +100,7 @@ async fn each_operation_earns_one_changed_page() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dead_writer_ends_all_sleep() {
+async fn a_dead_writer_invalidates_sleeping_blocks() {
     let (mut world, file) = after_a_change().await;
     world.disk(2).flush(&[FlushTarget::All]).await.unwrap();
     world.down(2);

@@ -153,7 +153,7 @@ fn released_mirrors_lose_their_leases() {
 }
 
 #[test]
-fn large_files_rotate_between_homes() {
+fn large_files_alternate_between_local_mirrors() {
     let mut allocator = lease_both();
     let homes = [MirrorId(1), MirrorId(2)];
     allocator.set_mirrors(VecSet::new(), &homes);
@@ -174,7 +174,7 @@ fn large_files_rotate_between_homes() {
 }
 
 #[test]
-fn directories_rotate_between_homes() {
+fn directories_alternate_between_local_mirrors() {
     let mut allocator = lease_both();
     let homes = [MirrorId(1), MirrorId(2)];
     allocator.set_mirrors(VecSet::new(), &homes);
@@ -297,7 +297,7 @@ fn a_stream_alternates_between_its_peers() {
 }
 
 #[test]
-fn only_a_gain_costs_a_fragment() {
+fn streams_change_mirrors_only_for_a_gain() {
     assert_eq!(stream(&mut with_peers(&[2, 2]), 256).map(|file| file.len()), [1]);
     // The files begin in the same region, and one of them moves.
     let files: [_; 2] = stream(&mut with_peers(&[2, 3]), 256);

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 /// The runs that are not durable yet, with their ends. They can overlap.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Runs {
-    /// Those of at most `RUN_MAX` blocks. There can be many, but a search meets only the near ones.
+    /// The runs of at most `RUN_MAX` blocks. There can be many, but a search meets only the near ones.
     short: BTreeMap<(BlockNo, VersionId), BlockNo>,
     long: BTreeMap<(BlockNo, VersionId), BlockNo>,
 }

@@ -120,7 +120,7 @@ fn busy_slices_end_sooner_for_a_reader() {
 #[test]
 fn writers_keep_slices_for_later_tokens() {
     let (earlier, later, ms) = (ObjectId::Inode(6), ObjectId::Inode(8), |ms: u64| Instant(ms * 1_000_000));
-    // The columns: the mode of the time slice, the awaited token, when that comes, and when the time slice ends.
+    // The columns: the mode of the time slice, the awaited token, when that comes, and when the slice ends.
     let cases = [
         (Mode::Exclusive, later, Some(ms(2)), Instant(2_200_000)),
         (Mode::Exclusive, later, None, ms(8)),

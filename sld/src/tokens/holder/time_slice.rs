@@ -1,8 +1,9 @@
 //! The time slice that follows a grant. A system call sends several requests, and each would otherwise wait for the token again.
 //!
-//! One rule holds in both modes: a revoke waits while operations keep using the token, but only until the time slice's end.
+//! One rule holds in both modes: a revoke waits while operations keep using the token, but only until the slice's end.
 //!
-//! The length does not follow the time of the last flush. Each rename can add a round trip to that flush, so both would keep growing.
+//! The length does not follow the time of the last flush. Each rename can add a round trip to that flush, so both would keep
+//! growing.
 
 use crate::api::ObjectId;
 use cluster::Instant;
@@ -10,7 +11,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::time::Duration;
 
-/// A time slice outlasts a pause of this part of the wait for its grant. The longer the wait, the more a lost time slice costs.
+/// A time slice outlasts a pause of this part of the wait for its grant. The longer the wait, the more a lost slice costs.
 const PAUSE_SHARE: u32 = 8;
 
 /// The times of all time slices.

@@ -35,7 +35,7 @@ struct Store {
     queues: BTreeMap<(NodeId, u64, MirrorId), VecDeque<Queued>>,
     clocks: VecMap<NodeId, u64>,
     lives: VecMap<NodeId, u64>,
-    /// What each node claims to have seen of the others' writes.
+    /// The writes of the others that each node claims to have seen.
     completions: VecMap<NodeId, Vec<Completion>>,
     /// A node's groups below this number belong to an incarnation that has ended.
     deaths: VecMap<NodeId, u64>,
