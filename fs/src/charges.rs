@@ -27,9 +27,9 @@ pub(crate) struct Payer {
 pub enum Who {
     /// A directory with all below it. Project 0 is the root.
     Project(u32),
-    /// A user.
+    /// The user with this id.
     User(u32),
-    /// A group.
+    /// The group with this id.
     Group(u32),
 }
 

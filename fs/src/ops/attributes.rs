@@ -11,7 +11,7 @@ use cluster::BoxFuture;
 use nix::libc;
 use sld::{After, Mode};
 
-/// A time to set.
+/// The new value of a file's time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SetTime {
     /// The time of the change itself.

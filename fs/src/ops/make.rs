@@ -16,7 +16,7 @@ use sld::{After, Mode, TokenSet};
 pub enum NewNode<'a> {
     /// A regular file.
     File,
-    /// A directory.
+    /// An empty directory.
     Directory,
     /// A symbolic link with its target.
     Symlink(&'a [u8]),

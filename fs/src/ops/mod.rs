@@ -134,7 +134,7 @@ impl Deref for FileSystem {
     }
 }
 
-/// What all clones of a [`FileSystem`] share.
+/// The state that all clones of a [`FileSystem`] share.
 pub struct State {
     whole: ObjectId,
     superblock: Superblock,
@@ -384,7 +384,7 @@ impl FileSystem {
         self.call().is_some_and(Call::is_receiver)
     }
 
-    /// Those of some flags of `chattr` that keep the caller from changing a name.
+    /// Selects those of these `chattr` flags that keep the caller from changing a name.
     fn forbidding(&self, flags: u32) -> u32 {
         if self.is_restore() { 0 } else { flags }
     }

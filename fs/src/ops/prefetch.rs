@@ -135,7 +135,7 @@ impl FileSystem {
         if inode.is_directory() { directory::list(source, &inode, position.max(2), most).await } else { Ok(Vec::new()) }
     }
 
-    /// Those of the first blocks of a file that are not in memory.
+    /// Finds those of a file's first blocks that are not in memory.
     async fn missing_head(&self, ino: Ino) -> Result<Vec<(ObjectId, BlockNo)>> {
         let (object, source) = (ino.object(), Source::disk(self.disk()));
         let Some(_tokens) = self.disk.try_acquire(&[(object, Mode::Shared)]) else { return Ok(Vec::new()) };

@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn the_second_cold_descent_starts_it() {
+    fn the_second_cold_descent_starts_the_prefetch() {
         for (dirs, is_cold, is_due) in
             [(&[2][..], true, false), (&[2, 2], true, false), (&[2, 3], false, false), (&[2, 3], true, true)]
         {

@@ -35,7 +35,7 @@ pub struct Limit {
 pub struct Project {
     /// The directory.
     pub dir: Ino,
-    /// Its generation.
+    /// Tells the directory from a later inode with the same number.
     pub generation: u64,
     /// The project around it, which pays for its inodes too.
     pub parent: u32,
@@ -45,7 +45,7 @@ pub struct Project {
     pub is_marked: bool,
 }
 
-/// An account.
+/// The limits and the use of a user, a group or a project.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Account {
     /// Its own limits, if the administrator has set some.

@@ -348,7 +348,7 @@ async fn a_dead_directory_gets_a_new_inode() {
 }
 
 #[tokio::test]
-async fn a_failed_file_keeps_its_present() {
+async fn a_failed_restore_keeps_the_present_file() {
     let mut scene = Scene::new(&[700]).await;
     let root = scene.fs.root();
     scene.file("large", 400).await;

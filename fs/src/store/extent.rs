@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn splicing_cuts_and_merges() {
+    fn splicing_splits_and_merges() {
         let old = [run(0, 100, 10), run(20, 300, 5)];
         assert_eq!(splice(&old, 3, 6, &[]), [run(0, 100, 3), run(6, 106, 4), run(20, 300, 5)]);
         assert_eq!(splice(&old, 10, 12, &[run(10, 110, 2)]), [run(0, 100, 12), run(20, 300, 5)]);

@@ -122,7 +122,7 @@ pub const FEATURES_KNOWN: u64 = FEATURE_LONG_ATTRIBUTES;
 pub mod magic {
     /// Superblock.
     pub const SUPER: u32 = u32::from_le_bytes(*b"PLSR");
-    /// Inode.
+    /// Block of an inode.
     pub const INODE: u32 = u32::from_le_bytes(*b"PINO");
     /// Block of a tree.
     pub const TREE: u32 = u32::from_le_bytes(*b"PTRE");

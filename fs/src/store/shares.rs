@@ -25,7 +25,7 @@ pub type Recall = Box<dyn Fn(Option<Who>) -> BoxFuture<'static, ()> + Send + Syn
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Unsettled {
     pub(crate) all: Amount,
-    /// Those after the snapshot point of a count.
+    /// The changes after the snapshot point of a count.
     pub(crate) recent: (SnapshotPoint, Amount),
 }
 

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A version of a block.
 #[derive(Clone, Debug)]
 pub struct Version {
-    /// The block.
+    /// The block that this version replaces.
     pub block: BlockNo,
     /// Number of the operation that wrote it.
     pub operation: usize,

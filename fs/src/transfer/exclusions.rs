@@ -34,7 +34,7 @@ impl Exclusions {
         Ok(Exclusions(all.into_iter().collect()))
     }
 
-    /// The patterns.
+    /// The patterns as the user has written them.
     pub fn patterns(&self) -> &[String] {
         &self.0
     }

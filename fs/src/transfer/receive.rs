@@ -57,7 +57,7 @@ const SAVE_EVERY: Duration = Duration::from_secs(5);
 /// The remedy for a copy on which no stream of changes fits.
 const MENDS: &str = "'pulsar replicate verify --repair' mends it";
 
-/// What a target has received.
+/// The snapshots and streams that a target has received.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TargetState {
     /// The snapshot of the last complete stream.
@@ -95,9 +95,9 @@ pub struct TargetState {
 /// A stream that a target has in part.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Partial {
-    /// Its subject.
+    /// The subject in the stream's header.
     pub subject: Subject,
-    /// Its version.
+    /// The version of the stream's format.
     pub version: u32,
     /// The number of its durable records.
     pub position: u64,
@@ -163,7 +163,7 @@ pub struct Target<'a> {
     root: OwnedFd,
     own: OwnedFd,
     sync: Sync<'a>,
-    /// Its state.
+    /// The snapshots and streams that it has received.
     pub state: TargetState,
     /// Whether a stream replaces a partial one, and one of version 1 continues without the files that the target refuses.
     pub may_skip: bool,

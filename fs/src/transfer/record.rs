@@ -60,7 +60,7 @@ impl std::fmt::Display for Path {
 /// A snapshot, as both sites know it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
-    /// Its name.
+    /// The snapshot's name at the source.
     pub name: String,
     /// Its identity.
     pub uuid: [u8; 16],
@@ -81,7 +81,7 @@ pub struct Subject {
     pub is_replica: bool,
 }
 
-/// A new inode.
+/// Describes an inode that the receiver must create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewInode {
     /// Its type.
@@ -210,7 +210,7 @@ pub enum StreamError {
 pub struct Beginning {
     /// Its header. Version 1 has only the subject.
     pub header: Header,
-    /// Its version.
+    /// The version of the stream's format.
     pub version: u32,
     /// The number of records that the sender has skipped.
     pub skipped: u64,

@@ -23,9 +23,9 @@ pub(super) const OWNER_ATTRIBUTE: &[u8] = b"user.pulsar.owner";
 /// A name in the present directory, and the number of its inode. The empty name stands for the top directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The name.
+    /// The name, as the directory stores it.
     pub name: Bytes,
-    /// The number.
+    /// The inode's number at the source.
     pub number: u64,
 }
 
@@ -83,7 +83,7 @@ pub struct Was {
 /// The fate of an old name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fate {
-    /// It stays.
+    /// The name keeps its inode.
     Stays,
     /// It stays, and its inode waits for a further name.
     Shares,
@@ -148,7 +148,7 @@ impl Step {
 pub struct Note {
     /// Its path, or the end of a long one.
     pub path: String,
-    /// The reason.
+    /// The error, or the kind of difference.
     pub reason: String,
 }
 

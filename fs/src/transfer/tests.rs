@@ -44,7 +44,7 @@ pub(crate) async fn walk(fs: &FileSystem, top: Ino) -> Vec<Found> {
     found
 }
 
-/// What the receiver's user may set.
+/// The owners and attributes that the receiver's user may set.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Rights {
     pub(crate) owners: bool,
@@ -217,7 +217,7 @@ async fn an_increment_carries_only_changed_blocks() {
 }
 
 #[tokio::test]
-async fn a_read_makes_no_candidate() {
+async fn a_read_counts_as_no_change() {
     let f = fixture(&[1000]).await;
     let (read, written) = (f.file(b"read").await, f.file(b"written").await);
     f.write_at(read, 0, b"text").await.unwrap();

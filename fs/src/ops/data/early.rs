@@ -27,7 +27,7 @@ const AFTER_A_CHANGE: u32 = 8;
 const AFTER_A_GUESS: u32 = 2;
 const FILES_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
-/// What this node knew of a file at its last write.
+/// The state of a file at this node's last write.
 #[derive(Clone, Copy)]
 struct Known {
     generation: u64,

@@ -34,9 +34,9 @@ const PRECISIONS: [u32; 6] = [1, 100, 1_000, 1_000_000, 10_000_000, 1_000_000_00
 /// The numbers of inodes that lack something, because the target or the receiver's user does not allow it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refused {
-    /// Those without their owner or group.
+    /// The files without their owner or group.
     pub owners: u64,
-    /// Those without some extended attribute, or without their flags.
+    /// The files without some extended attribute, or without their flags.
     pub attributes: u64,
 }
 
@@ -119,7 +119,7 @@ fn flags_of(inode: &OwnedFd, stat: &Stat) -> Flags {
     Flags { is_immutable: flags.contains(IFlags::IMMUTABLE), is_append_only: flags.contains(IFlags::APPEND) }
 }
 
-/// What an inode lacks of an owner, a group, and the attributes and flags with this checksum.
+/// Finds which of these an inode lacks: the owner, the group, and the attributes and flags with this checksum.
 pub(super) fn lacking(inode: &OwnedFd, (uid, gid, extras): (u32, u32, Checksum)) -> io::Result<Refused> {
     let stat = fs::fstat(inode)?;
     let own = sum_of_extras(flags_of(inode, &stat), xattrs_of(inode)?.iter());
@@ -130,7 +130,7 @@ fn rights_of(facts: &Facts) -> (u32, u32, Checksum) {
     (facts.uid, facts.gid, sum_of_extras(facts.flags, facts.xattrs.iter()))
 }
 
-/// What an inode lacks, and the first attribute that another [`set`] could mend.
+/// Returns the facts that an inode lacks, and the first attribute that another [`set`] could mend.
 pub(super) fn compare(inode: &OwnedFd, facts: &Facts) -> io::Result<(Refused, Option<&'static str>)> {
     let (stat, lacks, xattrs) = (fs::fstat(inode)?, lacking(inode, rights_of(facts))?, xattrs_of(inode)?);
     let is_refused =

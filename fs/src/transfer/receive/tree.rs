@@ -33,9 +33,9 @@ const OF_ONE_FILE: [Errno; 8] =
 /// The numbers of inodes that lack something, because the target or the receiver's user does not allow it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Omissions {
-    /// Those without their owner or group.
+    /// The files without their owner or group.
     pub owners: u64,
-    /// Those without some extended attribute, or without their flags.
+    /// The files without some extended attribute, or without their flags.
     pub attributes: u64,
     /// The number of skipped records, and the reason for the first one.
     pub skipped: Option<(u64, String)>,

@@ -2,8 +2,8 @@
 //!
 //! The proof has four parts:
 //! - Once nothing points to a block, no operation can find it again. Pointers never move between inodes.
-//! - Under the owner's token, after a flush of the owner, no allocation or free for it is in progress. Early data needs
-//!   no such token, so the search blocks it.
+//! - Under the owner's token, after a flush of the owner, no allocation or free for it is in progress. Early data needs no such
+//!   token, so the search locks it out.
 //! - The owner is whole: its structures are readable, its pointers match the tags, and no repair of it is unfinished.
 //! - The owner is current: all in-sync copies have the same versions of its structures.
 

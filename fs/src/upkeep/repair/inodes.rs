@@ -49,8 +49,8 @@ impl FileSystem {
         work.commit().await.map(drop)
     }
 
-    /// Replaces a damaged inode by an empty one that belongs to root. The next round fills it. A directory keeps its name.
-    /// A file loses it, because its size is unknown, and programs must not take the remains for the original.
+    /// Replaces a damaged inode by an empty one that belongs to root. The next round fills it. A directory keeps its name. A file
+    /// loses it, because its size is unknown, and programs must not take the rest for the original.
     pub(super) async fn replace_inode(
         &self,
         ino: Ino,

@@ -411,7 +411,7 @@ async fn a_lost_inode_is_damage() {
 }
 
 #[tokio::test]
-async fn a_deep_tree_costs_no_square() {
+async fn deep_trees_cost_linear_time() {
     let mut sites = Sites::new().await;
     sites.run().await;
     let (mut dir, name) = (sites.f.fs.root(), [b'd'; 255]);
