@@ -14,7 +14,7 @@ use tokio::runtime::Runtime;
 
 struct Mounted {
     handles: Vec<MountHandle>,
-    /// That of the first mount.
+    /// The state of the first mount.
     mount_state: Arc<MountState>,
     directory: tempfile::TempDir,
     fs: Arc<FileSystem>,

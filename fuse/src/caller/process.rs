@@ -105,8 +105,8 @@ impl Thread {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SessionId(pub(crate) u32);
 
-/// The group of version 1 of a container that has none of its own in the unified hierarchy. It shares that with its runtime there,
-/// so a block would reach all containers, and outlast their restarts.
+/// The group of version 1 of a container that has none of its own in the unified hierarchy. It shares that with its runtime
+/// there, so a loss would block all containers, even after their restarts.
 fn container_in(groups: &str) -> Option<&str> {
     let path = groups.lines().find_map(|line| line.split_once(':')?.1.strip_prefix("pids:"))?;
     let id = path.rsplit(|letter: char| !letter.is_ascii_hexdigit()).find(|word| word.len() == 64)?;

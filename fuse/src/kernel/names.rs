@@ -1,16 +1,16 @@
 //! The names that the kernel may have cached, and the *name barriers* of their directories.
 //!
 //! The kernel checks a directory's permissions before it uses a cached name in it. So it sends GETATTR first if the directory's
-//! attributes are invalid. A revocation invalidates them and *shuts* the name barrier. That request then waits until the kernel
-//! has lost the names that have changed, and the token can leave at once.
+//! attributes are invalid. A revocation invalidates them and *shuts* the barrier. That request then waits until the kernel has
+//! lost the names that have changed, and the token can leave at once.
 //!
 //! Invariants:
 //! - A record lasts until the kernel has lost its name, or the name has expired. The mount state mirrors the records.
-//! - While a name barrier is shut, the kernel gets no new name in its directory.
-//! - A name can change only after this node has given up its inode's token. From then on it is a *suspect*. A missing name has
-//!   no inode, and always is one.
+//! - While a barrier is shut, the kernel gets no new name in its directory.
+//! - A name can change only after this node has given up its inode's token. From then on it is a *suspect*. A missing name has no
+//!   inode, and always is one.
 //!
-//! Excludes: which replies are outdated (`cached`), and the wait at a name barrier (`requests::name_barrier`).
+//! Excludes: which replies are outdated (`cached`), and the wait at a barrier (`requests::name_barrier`).
 
 use crate::outlive::mount_state::{CachedName, MountState, Slot};
 use foldhash::{HashMap, HashSet};

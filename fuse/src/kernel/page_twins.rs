@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn remote_truncations_cut_the_last_page() {
+    fn remote_truncations_shorten_the_last_page() {
         const WHOLE: usize = BLOCK_SIZE;
         let twins = Twins::new();
         let truncations = || twins.of(7, 0, 2 * PAGE).into_iter().flatten().map(|twin| twin.truncated_at).collect::<Vec<_>>();

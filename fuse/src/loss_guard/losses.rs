@@ -367,7 +367,7 @@ impl Losses {
         self.errors.iter().filter(|(_, (first, _))| first.0 + BLOCKED_TIME.0 <= now.0).map(|(session, _)| *session).collect()
     }
 
-    /// Ends the block of a session that has expired. `members` are its processes, each with its start.
+    /// Unblocks a session whose time has expired. `members` are its processes, each with its start.
     pub(super) fn expire(&mut self, session: SessionId, members: &[(u32, Ticks)]) {
         // A new loss may have blocked the session again.
         let Some(((_, told), &(at, ino))) = self.errors.remove(&session).zip(self.sessions.get(&session)) else { return };

@@ -1,8 +1,8 @@
 //! Keeps programs from building on what a crash or a cut-off has taken from them.
 //!
-//! **Losses.** A loss undoes calls that have returned, and their programs still run. They would read old data back, or rely on a lock
-//! directory that they no longer have. So `pending` notes who knows of each call until that is durable. A loss moves these notes
-//! into the mount's table (`losses`), which decides about each further call.
+//! **Losses.** A loss undoes calls that have returned, and their programs still run. They would read old data back, or rely on a
+//! lock directory that they no longer have. So `pending` notes who knows of each call until that is durable. A loss moves these
+//! notes into the mount's table (`losses`), which decides about each further call.
 //!
 //! **Late changes.** When a node is declared dead, a program on another node can take over the work of a program here. If the
 //! program here is killed, its waiting calls and its mapped pages would still overwrite the new work. So the mount is *wary* for
@@ -12,7 +12,7 @@
 //! Invariants:
 //! - The disk reports commits and losses under one lock. So the table has a loss before any commit that follows it.
 //! - While the mount is calm, a change, an open or a lock costs a known thread one system call.
-//! - No block meets kernel threads, or callers that the daemon cannot see.
+//! - A loss never blocks kernel threads, or callers that the daemon cannot see.
 //!
 //! Excludes: how `fsync`, `close` and `rename` give their reports (`lost_files`).
 
@@ -139,7 +139,7 @@ impl LossGuard {
         self.spoiling(|losses| losses.retire(ino, last));
     }
 
-    /// Ends all blocks, and lets all programs open all files.
+    /// Unblocks all programs, and lets them open all files.
     pub(super) fn acknowledge(&self) {
         self.losses().acknowledge();
     }

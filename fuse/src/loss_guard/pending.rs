@@ -4,7 +4,7 @@
 //!
 //! Invariants:
 //! - A call stays until it is durable. Later calls by others do not keep it.
-//! - The mount states of all mounts have the facts of all calls. So a crash and a cut-off give `Losses::add` the same facts.
+//! - The state of each mount has the facts of all calls. So a crash and a cut-off give `Losses::add` the same facts.
 //! - New calls wait while the table is full.
 
 use crate::caller::{Program, SessionId};
@@ -34,7 +34,7 @@ impl Change {
     fn facts(&self) -> impl Iterator<Item = Fact> {
         let unsaved = self.others.iter().chain([&self.ino]).map(|ino| Fact::Unsaved { ino: ino.0 });
         let author = self.author.map(|session| Fact::Author { ino: self.ino.0, session: session.0, at: u64::MAX });
-        // A crash between two facts must not leave a block without a loss.
+        // A crash between two facts must not leave a blocked session without a loss.
         unsaved.chain(author).chain(self.seen.map(Fact::Seen))
     }
 }

@@ -1,4 +1,4 @@
-//! What a mount tells the administrator about its losses, and about the programs that they stop.
+//! The reports of a mount about its losses, and about the programs that these block.
 
 use crate::caller::Thread;
 use fs::Ino;
@@ -6,7 +6,7 @@ use fs::Ino;
 /// Why a mount refuses calls of a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BlockReason {
-    /// A loss has undone a change that had returned. This block ends by itself.
+    /// A loss has undone a change that had returned. The mount unblocks such a program by itself.
     UndoneChange,
     /// The program could have seen data that a file has lost. It cannot use the file until it starts afresh.
     SpoiledFile,

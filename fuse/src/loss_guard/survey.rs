@@ -20,7 +20,7 @@ impl LossGuard {
         let _ = tokio::time::timeout(LOOK_MAX, self.survey()).await;
     }
 
-    /// Ends the blocks whose time is over, and forgets the programs that have ended.
+    /// Unblocks the sessions whose time is over, and forgets the programs that have ended.
     pub(super) async fn survey(self: &Arc<Self>) {
         let (loss_guard, mut elders) = (self.clone(), self.elders.clone().lock_owned().await);
         let _ = tokio::task::spawn_blocking(move || loss_guard.survey_at(Ticks::now(), &mut elders)).await;

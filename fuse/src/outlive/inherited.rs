@@ -102,7 +102,7 @@ impl InheritedMount {
 }
 
 impl Context {
-    /// Takes over the remains. This node must have taken again all locks that it can get.
+    /// Takes over the state of an inherited mount. This node must have taken again all locks that it can get.
     pub(crate) fn revive(&self, mut inherited: InheritedMount) -> (Greeting, Vec<Unanswered>) {
         let has_crashed = inherited.is_of_crash();
         let mut locked_files = Vec::new();

@@ -58,7 +58,7 @@ impl Deref for Context {
     }
 }
 
-/// What all requests of a mount share.
+/// The state that all requests of a mount share.
 pub(crate) struct Mount {
     pub(crate) id: MountId,
     pub(crate) cache: Arc<KernelCache>,

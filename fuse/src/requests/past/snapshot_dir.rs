@@ -1,4 +1,4 @@
-//! The *snapshot directory*: the directory `.snapshots` in the root, with one entry for each snapshot.
+//! The *snapshot directory*, `.snapshots` in the root, with one entry for each snapshot.
 //!
 //! It exists while there is a snapshot and the root has no real entry of that name. Listings of the root omit it.
 
