@@ -21,7 +21,7 @@ pub trait Host: Send + Sync {
     /// Replaces such a file atomically and durably.
     fn write(&self, file: &'static str, bytes: Vec<u8>) -> BoxFuture<'static, io::Result<()>>;
 
-    /// Runs a long computation where it holds up no other work. It begins at once, and the future tells of its end.
+    /// Runs a long computation where it holds up no other work. It begins at once, and the future resolves at its end.
     fn compute(&self, job: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
         job();
         Box::pin(std::future::ready(()))

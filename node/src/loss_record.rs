@@ -34,7 +34,7 @@ const SAVE_TIME_MAX: Duration = Duration::from_secs(3);
 pub(crate) struct LossRecord {
     record: Mutex<Record>,
     changed: watch::Sender<()>,
-    /// Has the file, once this record contains all that the file did.
+    /// Stores the file. It is set once this record contains everything that the file had.
     host: OnceLock<Arc<dyn Host>>,
     /// Removes the notes that the file does not contain yet. The writer of the file holds this lock.
     remove_notes: Arc<tokio::sync::Mutex<Option<BoxFuture<'static, ()>>>>,

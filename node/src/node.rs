@@ -155,7 +155,7 @@ impl Node {
         self.notices.clone()
     }
 
-    /// The lock service, and this node's id.
+    /// How long a node that stops searches for the paths of lost files. It can read only cached data then.
     pub fn locks(&self) -> (Arc<sld::Locks>, NodeId) {
         (self.locks.clone(), self.cluster.local())
     }
@@ -211,7 +211,7 @@ impl Node {
         self.peers.get().into_iter().for_each(|peers| peers.answer_for_targets(answer.clone()));
     }
 
-    /// The collector.
+    /// This node's collector of leaked blocks.
     pub fn collector(&self) -> &Arc<Collector> {
         &self.collector
     }

@@ -8,7 +8,7 @@ use sld::ObjectId;
 
 const FLUSH: ObjectId = ObjectId::Task(u32::MAX, 1);
 const RESTARTING: u32 = u32::MAX - 1;
-/// The services have the number between.
+/// The services have the number between this one and `RESTARTING`.
 const RECALL: u32 = u32::MAX - 3;
 /// An older node acknowledges this notice, and does nothing.
 const FREE: u32 = u32::MAX - 4;

@@ -99,7 +99,7 @@ pub(crate) enum Question {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum SnapshotStep {
-    /// Flush, and let little become dirty.
+    /// Flush, and lower the limit on dirty data.
     Prepare(FsId),
     /// Stop the writers until this attempt ends, and flush.
     Hold(FsId, Attempt),
@@ -107,7 +107,7 @@ pub(crate) enum SnapshotStep {
     CatchUp(FsId, u64),
 }
 
-/// The result of such a step; `None` if it has failed. After `Hold`, it is the counter of the node's last write.
+/// The result of a [`SnapshotStep`]; `None` if it has failed. After `Hold`, it is the counter of the node's last write.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct SnapshotReply {
     pub clock: Option<u64>,

@@ -28,7 +28,7 @@ use std::time::Duration;
 
 /// The interval between two looks at the free space during a count.
 const LOOK: Duration = Duration::from_secs(1);
-/// A count gives way if less than this part of the space is available, because its snapshot could make overwrites and removals fail.
+/// A count stops if less than this part of the space is available, because its snapshot could make overwrites and removals fail.
 const COUNT_NEEDS: u64 = 200;
 
 /// The account of an owner. `None` for a directory that has none.
@@ -49,7 +49,7 @@ async fn limited_account(fs: &FileSystem, subject: Subject) -> Outcome<Option<Wh
         .filter(|who| accounts.iter().any(|(own, account)| own == who && account.limit.unwrap_or_default() != Limit::default())))
 }
 
-/// `None` for the account of a directory that is gone, and for one that says nothing.
+/// `None` for the account of a directory that is gone, and for an account without use or limit.
 async fn status_of(fs: &FileSystem, who: Who, account: &Account) -> Option<QuotaStatus> {
     let limit = account.limit.unwrap_or_default();
     let id = |id| (id != Who::EVERY).then_some(id);

@@ -14,7 +14,7 @@ const LONELY_POLLS: u32 = 10;
 /// How long a stopping node waits for all nodes to flush.
 const LEAVING_MAX: Duration = Duration::from_secs(8);
 
-/// The same timeout during shutdown, when the daemon can read only cached data.
+/// How long a node that stops searches for the paths of lost files. It can read only cached data then.
 const LAST_WORDS: Duration = Duration::from_millis(200);
 /// If the daemon has been unable to flush for this long, it exits without flushing.
 const STUCK: Duration = Duration::from_secs(2);

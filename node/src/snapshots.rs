@@ -76,7 +76,7 @@ struct Wanted {
     expiry: Option<Expiry>,
 }
 
-/// Why the cluster cannot snapshot point now.
+/// Says why the cluster cannot take a snapshot now.
 fn obstacle(view: &View, fs: FsId) -> Option<&'static str> {
     let config = &view.config;
     let mut own = config.mirrors.values().filter(|mirror| mirror.fs == fs);

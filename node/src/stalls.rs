@@ -24,7 +24,7 @@ const ASK_EVERY: Duration = Duration::from_secs(2);
 /// A node's report about the progress of its work.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Progress {
-    /// Its stalls.
+    /// The stalls of the node, as problems for the status.
     pub stalls: Vec<Problem>,
     /// The length of its longest stall.
     pub stalled_s: u64,

@@ -22,7 +22,7 @@ pub enum Answer {
     },
     /// The status report.
     Status(Box<Status>),
-    /// One event.
+    /// The next entry of the event stream.
     Event(Event),
     /// No more events.
     EndOfEvents,
@@ -159,7 +159,7 @@ pub struct TaskReport {
     pub schema_version: u32,
     /// `gc`, `scrub`, `fsck`.
     pub task: String,
-    /// Its state.
+    /// Whether the task runs, or how it has ended.
     pub state: TaskState,
     /// Steps done.
     pub done: u64,
@@ -203,7 +203,7 @@ pub enum FsSetting {
     Copies(u8),
     /// The maximum size in bytes.
     Limit(Option<u64>),
-    /// The name.
+    /// The name by which commands and mounts find the file system.
     Name(String),
     /// The key of the labels that must differ between the copies; `None` for no spread.
     Spread(Option<String>),

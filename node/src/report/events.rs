@@ -21,7 +21,7 @@ pub enum Kind {
     NodeJoined,
     /// A node's daemon came up.
     NodeUp,
-    /// A node is down.
+    /// The cluster has declared a node dead.
     NodeDown,
     /// This node was cut off.
     CutOff,
@@ -75,7 +75,7 @@ impl Kind {
     }
 }
 
-/// One event.
+/// An entry of `pulsar events`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// Grows by one with every event of this daemon.

@@ -54,7 +54,7 @@ impl ReplicaState {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Health {
-    /// The state.
+    /// The word that the reports show.
     pub state: ReplicaState,
     /// The counts of the files that the copy lacks.
     pub lacks: Lacks,
@@ -103,7 +103,7 @@ impl Health {
 pub struct RoleStatus {
     /// Name of the file system.
     pub fs: String,
-    /// Its role.
+    /// Whether it is a replica, or has been promoted.
     pub role: Role,
     /// The name of a replica's last whole state.
     pub snapshot: Option<String>,
@@ -146,7 +146,7 @@ pub struct PlaceReport {
 pub struct SiteReport {
     /// Its identity.
     pub uuid: String,
-    /// Its role.
+    /// Whether it is a replica, or has been promoted.
     pub role: Option<Role>,
     /// Its snapshots since the last change of the role.
     pub in_this_role: Vec<String>,

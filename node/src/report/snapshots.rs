@@ -66,7 +66,7 @@ pub struct SnapshotList {
     pub at: Option<TimeOfDay>,
 }
 
-/// One snapshot.
+/// One line of `pulsar snapshot list`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotStatus {
     /// Its name in `.snapshots`.

@@ -4,7 +4,7 @@ use super::status::ServiceKind;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The state of a disk.
+/// Says whether the cluster can use a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DiskState {
@@ -49,7 +49,7 @@ pub enum TaskState {
     Running,
 }
 
-/// The state of a service.
+/// Says whether a service runs, or why it does not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ServiceState {

@@ -114,7 +114,7 @@ pub struct DiskFacts {
 pub struct SpaceUse {
     /// Total usable bytes (each counted once, whatever the number of copies).
     pub size_bytes: u64,
-    /// Bytes in use.
+    /// The part of `size_bytes` that is not free.
     pub used_bytes: u64,
 }
 
@@ -257,7 +257,7 @@ pub struct DiskStatus {
     pub size_bytes: u64,
     /// Bytes allocated to mirrors.
     pub used_bytes: u64,
-    /// Its state.
+    /// Whether the cluster can use it.
     pub state: DiskState,
     /// Whether it is leaving the cluster. Its copies move to other disks first.
     #[serde(default)]
@@ -337,11 +337,11 @@ pub struct Status {
     pub node: String,
     /// Whether the node is in the majority. If not, everything below is its last known state.
     pub current: bool,
-    /// Is the data safe?
+    /// Answers whether the data is safe.
     pub data_safe: Answer,
-    /// Can I lose another node now?
+    /// Answers whether the cluster survives the loss of another node now.
     pub can_lose_node: Answer,
-    /// Are writes accepted?
+    /// Answers whether the cluster accepts writes.
     pub writes_accepted: Answer,
     /// Could the cluster make all copies again after the loss of any node? This is advice, and never makes the report worse.
     #[serde(default)]

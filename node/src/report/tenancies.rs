@@ -25,21 +25,21 @@ pub enum TenancyOrder {
     Lift {
         /// The directory's inode.
         dir: u64,
-        /// The user.
+        /// The `user` of the order `Take`.
         user: String,
     },
     /// Flush, and end those of a user, with their fences.
     Release {
         /// The directory's inode; `None` for all.
         dir: Option<u64>,
-        /// The user.
+        /// The `user` of the order `Take`.
         user: String,
     },
     /// Report those of all nodes.
     List,
 }
 
-/// One tenancy.
+/// One node's right to use a directory, for one user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TenancyStatus {
     /// The directory's inode.
@@ -50,7 +50,7 @@ pub struct TenancyStatus {
     pub is_here: bool,
     /// Whether that node is up.
     pub is_up: bool,
-    /// Its user.
+    /// The text that tells the users of its node apart.
     pub user: String,
     /// Whom it keeps out.
     pub access: Access,
@@ -71,7 +71,7 @@ pub struct TenancyList {
     pub is_fenced: bool,
 }
 
-/// All on one node that keeps programs from working until somebody restarts them.
+/// Everything on one node that keeps programs from working until somebody restarts them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Broken {
     /// See [`super::status::SCHEMA_VERSION`].

@@ -89,7 +89,7 @@ impl std::fmt::Display for DifferenceLine {
 /// A snapshot. Its name can differ between the sites.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotId {
-    /// Its name.
+    /// Its name at the site that reports.
     pub name: String,
     /// Its identity, in hexadecimal digits.
     pub uuid: String,
@@ -177,7 +177,7 @@ impl std::fmt::Display for FlawedFile {
 pub struct FlawedFile {
     /// The path within the copy. Unprintable bytes are escaped, and a long path is shortened.
     pub path: String,
-    /// The reason.
+    /// The error, or the kind of difference.
     pub reason: String,
 }
 
@@ -206,7 +206,7 @@ pub struct PartialStream {
 pub struct ReplicaStatus {
     /// Name of the file system.
     pub fs: String,
-    /// The target.
+    /// The address of the copy.
     pub target: String,
     /// The node that runs it while it is up.
     pub node: String,

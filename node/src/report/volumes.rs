@@ -73,7 +73,7 @@ pub struct DriverStatus {
     pub node: String,
     /// Whether the node is up.
     pub is_up: bool,
-    /// The report.
+    /// The state of its driver.
     #[serde(flatten)]
     pub report: DriverReport,
 }

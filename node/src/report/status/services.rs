@@ -33,7 +33,7 @@ pub struct PartitionStatus {
     /// Its resource group.
     #[serde(rename = "seat")]
     pub group: String,
-    /// Its state.
+    /// Whether it serves calls, or why it does not.
     pub state: ServiceState,
     /// Its owner.
     pub node: Option<String>,
@@ -52,7 +52,7 @@ pub struct PartitionStatus {
 pub struct MemberStatus {
     /// The node that holds its resource group.
     pub node: Option<String>,
-    /// Its state.
+    /// Whether its program is current.
     pub state: Standing,
     /// The number of calls that it has finished, some seconds ago.
     pub applied: u64,
@@ -62,9 +62,9 @@ pub struct MemberStatus {
 /// leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceStatus {
-    /// Its name.
+    /// The name that the administrator has given it.
     pub name: String,
-    /// Its state.
+    /// Whether it runs, or why it does not.
     pub state: ServiceState,
     /// The node that holds its resource group.
     pub node: Option<String>,
@@ -75,13 +75,13 @@ pub struct ServiceStatus {
     /// The first service of its group.
     #[serde(rename = "seat")]
     pub group: String,
-    /// Its addresses.
+    /// The IP addresses that move with it.
     pub addresses: Vec<String>,
     /// The number of its starts on all nodes.
     pub starts: u64,
     /// One sentence for each node that could not take it.
     pub ineligible: Vec<String>,
-    /// Its kind.
+    /// Whether it is a service, a store or a troupe.
     #[serde(default)]
     pub kind: ServiceKind,
     /// The file system that has its directory.

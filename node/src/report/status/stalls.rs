@@ -2,12 +2,12 @@
 //!
 //! A wait makes progress in these ways:
 //! - It takes a step of its own.
-//! - It waits for disks, and older work on its node ends. That work was ahead of it. Newer work does not count, so a busy
-//!   node hides no hang.
+//! - It waits for disks, and older work on its node ends. That work was ahead of it. Newer work does not count, so a busy node
+//!   hides no hang.
 //! - It waits for disks, and one of them *creeps*: no reply comes, but that disk or its link moves bytes for this node.
-//! - It waits for space in the pool, and some node clears vacated areas.
-//! - It waits for other work, and some node has a long wait that advances. It may be waiting for that one. That excuses no
-//!   late mirror while a write of this node has stalled on a disk.
+//! - It waits for space in the pool, and some node zeroes vacated areas.
+//! - It waits for other work, and some node has a long wait that advances. It may be waiting for that one. That excuses no late
+//!   mirror while a write of this node has stalled on a disk.
 //!
 //! Excludes: taking the samples (`stalls` of the node).
 
@@ -29,7 +29,7 @@ const HELD_UP: Duration = Duration::from_secs(1);
 const LINGER: Duration = Duration::from_secs(6);
 /// Slow work that begins this much later than a wait is not its cause. So endless congestion hides no hang.
 const CHAIN_MAX: Duration = Duration::from_secs(60);
-/// A disk can creep once it has not replied for this long. The news of its strides is older than the news of its replies.
+/// A disk can creep once it has not replied for this long. Its strides are reported later than its replies.
 const QUIET: Duration = Duration::from_secs(3);
 /// The maximum number of stalls that a node reports.
 const STALLS_MAX: usize = 6;
@@ -43,7 +43,7 @@ pub enum Waiter {
     Question(NodeId),
     /// The recovery of epochs.
     Recovery,
-    /// The writes to a disk.
+    /// The writes that a disk has not made durable yet.
     DiskWrites(DiskId),
     /// The writes to a mirror that has no current copy within reach.
     MirrorWrites(MirrorId),
@@ -99,7 +99,7 @@ pub struct Sample {
     pub oldest_done: Option<Instant>,
     /// The disks of the cluster.
     pub disks: VecMap<DiskId, Motion>,
-    /// Grows while any node clears vacated areas.
+    /// Grows while any node zeroes vacated areas.
     pub cleared: u64,
 }
 
