@@ -1,11 +1,12 @@
-//! A node's part in the services: it offers its means, follows the state, and takes the resource groups that fall to it.
+//! A node's part in the services: it publishes what its machine offers, follows the state, and takes the resource groups that
+//! fall to it.
 //!
 //! Invariants:
-//! - A node that allows no user, and has inherited neither a resource group nor a guard, runs no task here.
+//! - A node that allows no user, and has inherited neither a group nor a guard, runs no task here.
 //! - When the node loses its locks, its supervisors and their programs are killed before any call of theirs can continue.
 //! - No lock is taken or released while the daemon hands its locks to the next one.
 //!
-//! Excludes: one resource group's term (`group`), and the commands (`admin`).
+//! Excludes: one group's term (`resource_group`), and the commands (`admin`).
 
 use crate::calls::Calls;
 use crate::groups::catalog::{Service, Term};
@@ -52,7 +53,7 @@ const READ_TIME_MAX: Duration = Duration::from_secs(10);
 const SURVEY_AGE_MAX: Duration = Duration::from_secs(10);
 /// How long a survey may take.
 const SURVEY_TIME_MAX: Duration = Duration::from_secs(2);
-/// A daemon that stops gives the owners this long to say that they stop too.
+/// A daemon that stops waits this long for the other owners to say that they stop too.
 const CLOSE_NEWS: Duration = Duration::from_millis(1500);
 /// How long a daemon that stops waits for its services.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(120);
@@ -60,7 +61,7 @@ const CLOSE_TIME_MAX: Duration = Duration::from_secs(120);
 /// How far this node has got with a resource group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// The node takes the resource group or leaves it, and gives no service leases.
+    /// The node is taking or leaving the group, and gives no service leases.
     Passing,
     Held,
     /// The supervisor expects a restart of the daemon.
@@ -111,7 +112,7 @@ pub struct Services {
     pub(crate) world: watch::Sender<Option<Arc<World>>>,
     pub(crate) groups: watch::Sender<BTreeMap<Name, Stage>>,
     pub(crate) plans: watch::Sender<Plans>,
-    /// Shared while a lock is taken or released.
+    /// A restart of the daemon holds this exclusively. Tasks share it while they take or release a lock.
     pub(crate) restart_lock: Arc<RwLock<()>>,
     /// Held by the command that changes the catalog.
     pub(crate) editing: Arc<tokio::sync::Mutex<()>>,
@@ -290,7 +291,7 @@ impl Services {
         self.survey.lock().0.criu.clone()
     }
 
-    /// The listen addresses at which this node should listen.
+    /// The addresses at which this node should listen.
     pub fn listen_addresses(&self) -> Vec<ListenAddress> {
         self.listen_addresses.lock().iter().map(|(listen_address, _)| listen_address.clone()).collect()
     }

@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - At most one record is not durable. So a bad record with a later one behind it is damage, and never a torn end.
-//! - Each change asks whether the owner still has its resource group.
+//! - Each change asks whether the owner still has its group.
 //! - After an error of a change, the journal must be opened anew.
 
 use crate::store::Store;

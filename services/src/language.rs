@@ -34,9 +34,9 @@ pub type ReadFile<'a> = &'a dyn Fn(&str) -> Result<Vec<u8>, String>;
 /// A service, with the places of its keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Its name.
+    /// The `NAME` of its section.
     pub name: Name,
-    /// Its description.
+    /// The keys of its section.
     pub spec: Spec,
     /// The line of each key. The empty key stands for the section.
     pub lines: BTreeMap<String, usize>,

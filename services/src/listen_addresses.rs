@@ -29,7 +29,7 @@ pub struct ListenAddress {
     pub name: Name,
     /// Tells it from earlier ones of its name.
     pub born: Edition,
-    /// The address.
+    /// The host and the port that the description names.
     pub address: SocketAddr,
     /// Decides about the protocol.
     pub kind: Kind,
@@ -53,13 +53,13 @@ impl Catalog {
         self.get(&listen_address.name).filter(|service| service.born == listen_address.born)
     }
 
-    /// The listen addresses of a node with these means.
+    /// The addresses at which a node with these means should listen.
     pub(crate) fn listen_addresses(&self, means: &Means) -> Vec<ListenAddress> {
         self.services.iter().filter(|service| service.is_welcome(means)).filter_map(Service::listen_address).collect()
     }
 }
 
-/// How far the nodes have got with a listen address.
+/// Says which nodes listen at an address.
 #[derive(Debug, Default)]
 pub(crate) struct Listeners {
     /// The names of those that listen.

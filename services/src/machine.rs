@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
-/// The things that a machine has for services.
+/// The users, mounts and other resources that a machine offers to services.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Means {
@@ -28,9 +28,9 @@ pub struct Means {
     pub has_systemd: bool,
     /// Whether the daemon is still restoring its mounts.
     pub awaits_mounts: bool,
-    /// What it lacks for the services of the catalog.
+    /// The users, units and libraries that the machine has or lacks for the services of the catalog.
     pub survey: Survey,
-    /// The listen addresses that it has tried to open, each with its error.
+    /// The addresses at which it has tried to listen, each with its error.
     #[serde(rename = "doors")]
     pub listen_addresses: Vec<(ListenAddress, Option<String>)>,
     /// The results of its rehearsals, as far as they have found anything.
@@ -58,7 +58,7 @@ pub struct Holes {
 /// A unit that only a supervisor may start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Guarded {
-    /// Its service.
+    /// The service that runs the unit.
     pub service: Name,
     /// Its name in the catalog.
     pub unit: String,
@@ -138,7 +138,7 @@ pub struct Survey {
 pub struct Rehearsal {
     /// The name of the service.
     pub name: Name,
-    /// Its edition.
+    /// The edition of the service, which the findings repeat.
     pub edition: Edition,
     /// Its description. That has a check only if the machine should run it.
     pub spec: Spec,
@@ -168,7 +168,7 @@ pub struct Findings {
     pub check: Option<Result<(), String>>,
 }
 
-/// A connection to a supervisor. The supervisor takes its end for the end of the daemon.
+/// A connection to a supervisor. When it closes, the supervisor assumes that the daemon has ended.
 pub struct Link {
     /// The times in these directives are on the cluster's clock.
     pub directives: mpsc::Sender<Directive>,
@@ -243,7 +243,7 @@ pub trait Machine: Send + Sync {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    /// Listens at these listen addresses, and at no others. Returns the error of each. A later call tries again.
+    /// Listens at these addresses, and at no others. Returns the error of each. A later call tries again.
     fn listen(&self, listen_addresses: &[ListenAddress], _services: &Arc<Services>) -> Vec<Option<String>> {
         vec![None; listen_addresses.len()]
     }
@@ -272,11 +272,11 @@ pub trait Machine: Send + Sync {
         Box::pin(std::future::ready(None))
     }
 
-    /// Kills a resource group's supervisor and its programs. When this returns, each of them has the signal. It must not wait for
+    /// Kills a resource group's supervisor and its programs. Each of them has the signal when this returns. It must not wait for
     /// the cluster.
     fn strike(&self, group: &Name);
 
-    /// Strikes, and removes whatever a resource group has left. Returns false if a process is still there.
+    /// Like `strike`, and removes whatever the group has left. Returns false if a process is still there.
     fn clear(&self, group: &Name) -> BoxFuture<'_, bool>;
 
     /// Reads a service's output on this machine.

@@ -59,7 +59,7 @@ pub struct Mount {
 /// A service of the resource group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its name.
+    /// The service's name in the catalog.
     pub name: Name,
     /// A new edition restarts it.
     pub edition: Edition,
@@ -73,7 +73,7 @@ pub struct Member {
     /// The run that its checkpoints belong to.
     #[serde(default)]
     pub born: Edition,
-    /// What its shim does. The daemon adds it.
+    /// The phase of its shim. The daemon adds it.
     #[serde(default)]
     pub phase: Phase,
     /// By how much its own term exceeds that of the resource group.
@@ -135,7 +135,7 @@ pub struct Directive {
 /// The state of one service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {
-    /// Its state.
+    /// The state that `pulsar status` shows.
     #[serde(deserialize_with = "state")]
     pub state: ServiceState,
     /// Why it is not running.
@@ -172,9 +172,9 @@ pub struct Failures {
 pub struct Progress {
     /// The `term` of the newest orders.
     pub term: Term,
-    /// Their `edition`.
+    /// The `edition` of the newest orders.
     pub edition: Edition,
-    /// Their `basis`.
+    /// The `basis` of the newest orders.
     pub basis: Edition,
     /// The services that are ordered, or still run.
     pub members: BTreeMap<Name, Condition>,

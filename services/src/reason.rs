@@ -1,4 +1,4 @@
-//! Why a service is in its state. The code decides by the variant, and only a report or a log shows the sentence.
+//! The reason for a service's state. The code decides by the variant, and only a report or a log shows the sentence.
 //!
 //! The records of the resource groups and the messages of the supervisors carry the sentence, because older versions read and
 //! write them too. This file alone turns a sentence back into its variant.
@@ -22,7 +22,7 @@ macro_rules! reasons {
             None,
             $(#[doc = concat!("The service ", $sentence, ".")] $whole,)*
             $(#[doc = concat!("The service ", $start, "…")] $begun(String),)*
-            /// The words of a program's parent, or of another version.
+            /// A sentence from a program's parent, or from another version.
             Other(String),
         }
 

@@ -14,7 +14,7 @@ use node::report::status::{Level, Problem, ServiceState, ServiceStatus, Status, 
 pub struct Overview {
     /// In the order of their starts.
     pub services: Vec<ServiceStatus>,
-    /// The problems.
+    /// The entries for the problems of `pulsar status`.
     pub problems: Vec<Problem>,
     /// The names of the nodes on standby.
     pub standby: Vec<String>,

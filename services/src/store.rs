@@ -28,7 +28,7 @@ const LOOK: Duration = Duration::from_millis(200);
 /// No value comes near this size.
 const BYTES_MAX: u32 = 16 << 20;
 
-/// The contents of one file.
+/// The result of reading one file.
 #[derive(Debug, PartialEq, Eq)]
 enum FileContents {
     Empty,

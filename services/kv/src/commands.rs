@@ -78,7 +78,7 @@ pub(crate) fn check_arity(name: &str, arity: i8, words: &[Bytes]) -> Outcome<()>
     if words.len() == least || arity < 0 && words.len() > least { Ok(()) } else { Err(wrong_arity(name)) }
 }
 
-/// A command may do this much to the table.
+/// How much a command may change the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Access {
     Reads,
@@ -103,7 +103,7 @@ pub(crate) enum Merge {
 pub(crate) enum Reach {
     /// It has no key, and needs no table.
     Nothing,
-    /// This many words after the name.
+    /// The keys are this many words after the name.
     First(u8),
     /// Every second word.
     Pairs,

@@ -37,7 +37,7 @@ pub struct Command {
     pub(crate) words: Vec<Bytes>,
 }
 
-/// A session asks a partition for this work.
+/// The work that a session asks of a partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Work {
     /// Run at least the first of these commands, and reply to each one that has run.
@@ -53,7 +53,7 @@ pub enum Work {
 /// Work, with the time on the client's node in milliseconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// The work.
+    /// The commands to run, or the question to answer.
     pub work: Work,
     pub(crate) wall: i64,
 }
@@ -217,7 +217,7 @@ impl Partition {
                     let reply = self.run(command, *wall, self.allows(), REPLY_BYTES_MAX, scripts).await;
                     bytes += reply.size();
                     replies.push(reply);
-                    // The requests of other clients must not wait for a row of slow commands.
+                    // The requests of other clients must not wait for a series of slow commands.
                     if bytes >= PIPELINE_BYTES || began.elapsed() >= SLICE {
                         break;
                     }

@@ -34,7 +34,7 @@ pub enum Reply {
     Array(Vec<Reply>),
     /// The members of a set.
     Set(Vec<Reply>),
-    /// Names and values in turns.
+    /// Names and values alternate.
     Map(Vec<Reply>),
 }
 

@@ -137,8 +137,8 @@ async fn load(call: &mut Call<'_>, source: &Bytes, scripts: &mut dyn Interpreter
     Ok(sha)
 }
 
-/// Runs the commands of a script until it ends. Its own error is a reply, and keeps its earlier effects, as in Redis. An `Err` is
-/// this store's doing, so the caller must take the effects back.
+/// Runs the commands of a script until it ends. Its own error is a reply, and keeps its earlier effects, as in Redis. An `Err`
+/// comes from this store, so the caller must take the effects back.
 async fn converse(call: &mut Call<'_>, mut input: Input, allowed: Access, scripts: &mut dyn Interpreter) -> Outcome {
     let ceiling = call.partition.bytes_max.saturating_add(parser::REQUEST_BYTES_MAX as u64).max(call.partition.bytes());
     let (mut written, mut excess, mut was_refused) = (0, None, false);

@@ -37,7 +37,7 @@ const OUTPUT_BYTES_MAX: usize = 64 << 20;
 const BACKLOG_BYTES_MAX: usize = 64 << 20;
 /// The session ends if its client takes no byte of the replies for this long.
 const WRITE_TIME_MAX: Duration = Duration::from_secs(60);
-/// A blocked command asks again after this time, in case that it has missed its turn.
+/// A blocked command asks again after this time, in case it has missed its wake-up.
 const AWAIT_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The part of a store's description that concerns its clients.
@@ -49,7 +49,7 @@ pub struct Settings {
     pub partitions: u16,
     /// The limit of its memory.
     pub bytes_max: u64,
-    /// Its password.
+    /// The hash that `AUTH` must match; `None` admits every client.
     pub password: Option<PasswordHash>,
 }
 

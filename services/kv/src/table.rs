@@ -67,7 +67,7 @@ pub enum Effect {
     Deadline(Key, Option<Millis>),
     /// Moves the first key over the second one.
     Rename(Key, Key),
-    /// Sets fields of a hash. Names and values take turns.
+    /// Sets fields of a hash. Names and values alternate.
     SetFields(Key, Vec<Bytes>),
     /// Removes fields of a hash.
     RemoveFields(Key, Vec<Bytes>),
@@ -490,7 +490,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn former_items_keep_no_space() {
+    fn removed_items_free_their_memory() {
         let (key, words) = (Key { db: 0, name: "a".into() }, Vec::from_iter((0..1000).map(|n| Bytes::from(n.to_string()))));
         let cases = [
             [Effect::Push(key.clone(), End::Left, words.clone()), Effect::Pop(key.clone(), End::Left, 999)],

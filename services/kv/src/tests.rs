@@ -100,7 +100,7 @@ async fn both_protocols_have_their_types() {
 }
 
 #[tokio::test]
-async fn strangers_need_the_password() {
+async fn clients_must_give_the_password() {
     let mut store = Store::new(1);
     store.settings.password = Some(PasswordHash::new("s", b"right"));
     let replies = store.ask("get a;multi;auth wrong;hello 3;auth right;get a").await;
@@ -148,7 +148,7 @@ async fn a_snapshot_forgets_no_watched_change() {
 }
 
 #[tokio::test]
-async fn keys_end_late_and_for_good() {
+async fn expired_keys_never_return() {
     let mut store = Store::new(1);
     store.ask("set a 1 px 100;set b 1 pxat 1000200").await;
     let mut log = store.first().take_effects();
@@ -161,7 +161,7 @@ async fn keys_end_late_and_for_good() {
 }
 
 #[tokio::test]
-async fn full_stores_only_shrink() {
+async fn a_full_store_accepts_only_removals() {
     let mut store = Store::new(1);
     store.first().bytes_max = 1;
     let replies = store.ask("set a 1;set b 1;multi;del a;set b 1;exec;get a").await;

@@ -12,7 +12,7 @@ use tokio::sync::{Notify, Semaphore};
 const PIECE_BYTES: usize = 1 << 20;
 /// The number of pieces that may wait in the transport.
 const PIECES_MAX: usize = 8;
-/// From this size on, notes wait with their makers. A call that is repeated meanwhile then gets only one answer.
+/// From this size on, senders keep their notes back. A call that is repeated meanwhile then gets only one answer.
 const BACKLOG_BYTES: usize = 4 << 20;
 /// An outbox of this size takes no further note.
 const OUTBOX_BYTES_MAX: usize = 64 << 20;
@@ -28,7 +28,7 @@ struct Outbox {
 pub(super) struct Post(Mutex<VecMap<NodeId, Arc<Outbox>>>);
 
 impl Post {
-    /// Whether the outbox for a node surely takes the notes of one more turn.
+    /// Whether the outbox for a node surely takes the notes of one more batch.
     pub(super) fn has_space(&self, to: NodeId) -> bool {
         self.0.lock().get(&to).is_none_or(|outbox| outbox.bytes.lock().len() < BACKLOG_BYTES)
     }

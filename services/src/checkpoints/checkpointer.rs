@@ -1,6 +1,6 @@
 //! The daemon's tasks for the shims of a resource group.
 //!
-//! Invariant: the tasks have ended before the resource group's lock is released.
+//! Invariant: the tasks have ended before the group's lock is released.
 
 use super::report::{Inside, Phase};
 use crate::groups::catalog::{Edition, Service, Term};
@@ -101,7 +101,7 @@ impl Checkpointers {
         }
     }
 
-    /// Completes a supervisor's word. The supervisor knows only that a shim runs.
+    /// Completes a supervisor's report. The supervisor knows only that a shim runs.
     pub(crate) fn complete(&self, progress: &mut Progress) {
         let insides = self.insides.borrow();
         for (name, born) in self.running.keys() {

@@ -57,7 +57,7 @@ struct FailedCheckpoint {
 }
 
 impl FailedCheckpoint {
-    /// Whether the pool still lacks clearly more space than that.
+    /// Whether the pool still has little more free space than the checkpoint took in vain.
     async fn lasts(&self, store: &Store) -> bool {
         let is_short = |space: fs::StatFs| space.available * u64::from(space.block_size) < self.bytes + self.bytes / 4;
         self.at.elapsed() < RETRY.1 && store.fs().stat_fs().await.is_ok_and(is_short)

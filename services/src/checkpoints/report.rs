@@ -8,7 +8,7 @@ use node::report::status::{Level, Problem, ServiceStatus};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A shim is in one of these phases.
+/// The phase of a shim.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
@@ -29,9 +29,9 @@ pub enum Phase {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Inside {
-    /// Its run.
+    /// Identifies the run that the shim belongs to.
     pub born: Edition,
-    /// What it does.
+    /// The shim's present activity.
     pub phase: Phase,
     /// Why its last checkpoint has failed.
     pub trouble: Option<String>,

@@ -30,7 +30,7 @@ pub struct Piece {
     pub blob: Blob,
     /// Their place in it.
     pub offset: u64,
-    /// The bytes.
+    /// The new contents of that range.
     pub bytes: Bytes,
 }
 

@@ -1,4 +1,5 @@
-//! Refuses a change that would give two machines one address, take a healthy service down for good, or pass an older version by.
+//! Refuses a change that would give two machines one address, take a healthy service down for good, or use an option that an
+//! older version would ignore.
 
 use super::catalog::{Catalog, Service};
 use super::lack::Lack;

@@ -7,7 +7,7 @@ use crate::spec::{Kind, Mistake};
 use cluster::NodeId;
 
 impl Catalog {
-    /// Each resource group that has such a rule, with the resource group that it names.
+    /// Each resource group that has such a rule, with the group that it names.
     fn pairs_apart(&self) -> impl Iterator<Item = (&Name, &Name)> {
         self.services
             .iter()
@@ -34,13 +34,13 @@ impl Catalog {
 }
 
 impl World {
-    /// The first service of a group on this node from which a resource group must keep apart.
+    /// The first service on this node from which a resource group must keep apart.
     pub(super) fn shunned(&self, node: NodeId, group: &Name) -> Option<&Service> {
         self.catalog.apart_from(group).find(|other| self.holder(other) == Some(node)).and_then(|other| self.catalog.get(other))
     }
 
-    /// Whether a resource group must leave a node that it shares after a race, or under a new rule. The resource group with the
-    /// rule leaves. If both have it, the later name does.
+    /// Whether a resource group must leave a node that it shares after a race, or under a new rule. The group with the rule
+    /// leaves. If both have it, the later name does.
     pub(super) fn must_part(&self, node: NodeId, group: &Name) -> bool {
         let leaves = |other: &Name| other < group || self.catalog.pairs_apart().all(|pair| pair != (other, group));
         self.catalog.pairs_apart().any(|(own, other)| own == group && self.holder(other) == Some(node) && leaves(other))

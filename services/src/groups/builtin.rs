@@ -1,7 +1,7 @@
 //! Resource groups that run in their owner's daemon, without a supervisor.
 //!
-//! Such a resource group has no address and no program. The fence for files keeps its writes apart from a successor's, and the
-//! node's lease its reads. So a successor needs no wait.
+//! Such a group has no address and no program. The fence for files keeps its writes apart from a successor's, and the node's
+//! lease its reads. So a successor needs no wait.
 
 use super::catalog::{Service, Term};
 use crate::kind::GroupKind;
@@ -22,19 +22,19 @@ use tokio::time::{Instant, sleep};
 const LOOK: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 /// How often the resource group's record follows its figures.
 const FIGURES_EVERY: Duration = Duration::from_secs(3);
-/// A resource group reports after each turn. After this time without one, it counts as stalled.
+/// A built-in group reports after each batch of calls. After this time without a report, it counts as stalled.
 const STALL: Duration = Duration::from_secs(15);
 /// The failures of earlier terms expire after this time.
 const STEADY: Duration = Duration::from_secs(60);
 
-/// The word of a resource group that serves calls.
+/// The figures that a built-in group reports while it serves calls.
 #[derive(Clone, Debug)]
 pub(crate) enum Figures {
     Store(Usage),
     Troupe(Roster),
 }
 
-/// One term of such a resource group.
+/// One term of a built-in group.
 pub(crate) struct BuiltinTerm<'a> {
     pub services: &'a Services,
     /// As at the start of the term.
@@ -63,7 +63,7 @@ impl<'a> BuiltinTerm<'a> {
         self.services.node.wall_clock() ^ u64::from(self.term.0) << 32
     }
 
-    /// Returns at a moment at which no other node has the resource group.
+    /// Returns as soon as this node is sure that no other node owns the group.
     pub(crate) async fn until_sure(&self) -> Outcome<()> {
         loop {
             let has_lease = self.services.node.cluster().lease_valid();

@@ -5,19 +5,19 @@
 //! leaves the old supervisor half a grace to freeze its programs.
 //!
 //! A crash frees the lock at once, and the supervisor then kills its programs at once. But a supervisor that expects a restart
-//! keeps them until its service lease ends. So the owner first marks the resource group, and a successor that finds the mark
-//! waits for a whole service lease.
+//! keeps them until its service lease ends. So the owner first marks the group, and a successor that finds the mark waits for a
+//! whole service lease.
 //!
 //! Invariant: the durable mark is `Restarting` whenever the supervisor may expect a restart.
 //!
-//! Excludes: the fence for files, which needs no clock (`group`).
+//! Excludes: the fence for files, which needs no clock (`resource_group`).
 
 use crate::messages::ServiceLease;
 use cluster::{Instant, Timing};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The owner's word to its successor.
+/// The state in which an owner leaves a resource group to its successor.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Mark {
@@ -48,7 +48,7 @@ impl Mark {
 /// A mark, with the number of changes before it. The same mark may be on its way to the disks twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Marking {
-    /// The mark.
+    /// The state to store.
     pub mark: Mark,
     changes: u64,
 }
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mark_surrounds_the_warning() {
+    fn restarts_are_marked_before_they_are_announced() {
         let (mut tenure, lease) = (Tenure::new(&Timing::default()), Instant(1));
         let held = tenure.marking(false);
         assert!(!tenure.service_lease(lease, true, true, Some(held)).expects_restart);

@@ -65,16 +65,16 @@ pub(crate) enum Lack {
     Memory(u64),
 }
 
-/// What follows from a lack, the mildest first.
+/// The consequence of a lack, the mildest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Effect {
     /// Nothing. No lack has this effect, so it is the limit for a node that lacks nothing.
     None,
-    /// The start would probably fail. A rehearsal can be wrong, so the node still takes its turn when the others have failed.
+    /// The start would probably fail. A rehearsal can be wrong, so the node still tries when the others have failed.
     Doubt,
     /// Each node would have to wait. So the node takes the resource group, and starts the service later.
     Waits,
-    /// The node takes no resource group, but an owner may start the service.
+    /// The node must not become the owner, but an owner may start the service.
     NoGroup,
     /// The node must not start the service, but one that runs may continue.
     NoStart,
@@ -94,7 +94,7 @@ impl Lack {
             Lack::Version(_) | Lack::User(_) | Lack::TriesCriu | Lack::Criu(_) | Lack::Library(_) | Lack::Unit(..) => {
                 Effect::NoStart
             }
-            // The mounts of a new daemon appear a moment after its resource groups.
+            // A new daemon continues its resource groups a moment before its mounts appear.
             Lack::FileSystem | Lack::Mount(_) | Lack::SameMount(_) if means.awaits_mounts => Effect::NoStart,
             Lack::FileSystem | Lack::Mount(_) | Lack::SameMount(_) => Effect::NoRun,
             Lack::Selection(_) | Lack::Consent(_) | Lack::Supervisor(_) | Lack::Label(_) | Lack::Systemd => Effect::NoRun,
@@ -190,7 +190,7 @@ impl World {
         }
     }
 
-    /// What keeps a node from even rehearsing a service.
+    /// The lack that keeps a node from even rehearsing a service.
     pub(super) fn unfitness(&self, node: NodeId, means: &Means, service: &Service) -> Option<Lack> {
         let (spec, user) = (&service.spec, service.spec.needs_consent_for());
         Some(if self.preference(node, spec).is_none() {
@@ -235,7 +235,7 @@ impl World {
         }
     }
 
-    /// What a node's last rehearsal has found against a start.
+    /// The fault that a node's last rehearsal has found in a start.
     fn doubt(&self, means: &Means, service: &Service) -> Option<Lack> {
         let found = means.findings(service)?;
         let used = self.records.get(&service.group).and_then(|record| record.users.get(&service.name));
@@ -247,7 +247,8 @@ impl World {
         found.fault.clone().map(Lack::Rehearsal).or_else(|| found.check.clone()?.err().map(Lack::Check)).or_else(other_id)
     }
 
-    /// A real start knows more than a rehearsal. Only the check of an address alone is as good, and is newer.
+    /// A real start tells more than a rehearsal. The exception is a service with only an address: its check is as good, and is
+    /// newer.
     fn failed_start(&self, node: NodeId, service: &Service) -> Option<Lack> {
         let record = self.records.get(&service.name).filter(|_| service.kind() == GroupKind::Program)?;
         let has_failed = record.history(self.catalog.basis(&service.group)).failed_starts.contains(&node);
@@ -286,8 +287,7 @@ impl World {
         self.lacks(node, self.means(node), service).next()
     }
 
-    /// The number of a resource group's services, from the first one on, whose lacks on a node all have effects that `is_borne`
-    /// accepts.
+    /// Counts the leading services of a resource group whose lacks on a node all have effects that `is_borne` accepts.
     pub(crate) fn reach(&self, node: NodeId, group: &Name, is_borne: impl Fn(Effect) -> bool) -> usize {
         let means = self.means(node);
         self.catalog.active(group).take_while(|own| self.lacks(node, means, own).all(|lack| is_borne(lack.effect(means)))).count()

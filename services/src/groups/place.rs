@@ -1,8 +1,7 @@
-//! Chooses the owner of each resource group. Every node computes the same choice, and the resource group's lock decides every
-//! race.
+//! Chooses the owner of each resource group. Every node computes the same choice, and the group's lock decides every race.
 //!
-//! An owner keeps its resource group until it has a reason to yield. A free resource group goes to the best candidate. The others
-//! follow one by one, in case that one does not act.
+//! An owner keeps its group until it has a reason to yield. A free group goes to the best candidate. The others follow one by
+//! one, in case that one does not act.
 
 use super::catalog::{Service, Term};
 use super::lack::{Effect, Lack};
@@ -37,7 +36,7 @@ impl World {
         order.from.filter(|_| record.term == order.term.next() && record.progress.has_given_up && !record.progress.has_served)
     }
 
-    /// The nodes that can take a resource group, the best one first. `loads` has the number of resource groups on each.
+    /// The nodes that can take a resource group, the best one first. `loads` has the number of groups on each.
     pub(crate) fn candidates(&self, group: &Name, loads: &VecMap<NodeId, usize>) -> Vec<NodeId> {
         let Some(first) = self.catalog.active(group).next() else { return Vec::new() };
         let (record, failed) = (self.records.get(group), self.history(group).nodes);
@@ -52,7 +51,7 @@ impl World {
                 is_left,
                 Reverse(self.fit(node, group)),
                 !self.is_healthy(node, group),
-                // A doubted node gets its turn only after a failure.
+                // A node that has failed its rehearsal gets the group only after another node has failed.
                 record.is_none_or(|record| !record.progress.has_given_up).then_some(sure),
                 failed.iter().position(|other| *other == node),
                 sure,
@@ -270,7 +269,7 @@ pub(crate) mod tests {
         world.records.insert(a(), record);
     }
 
-    /// Sets what a node's rehearsal of `a` has found.
+    /// Sets the findings of a node's rehearsal of `a`.
     pub(crate) fn find(world: &mut World, node: u32, found: Findings) {
         world.offers.get_mut(&NodeId(node)).unwrap().means.findings.insert(a(), found);
     }
@@ -280,7 +279,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn doubted_nodes_take_the_last_turns() {
+    fn nodes_with_failed_rehearsals_come_last() {
         let mut world = world("a");
         find(&mut world, 1, fault());
         assert_eq!([(); 3].map(|()| fail_once(&mut world)), [2, 3, 1]);

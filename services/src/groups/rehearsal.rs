@@ -43,7 +43,7 @@ impl World {
     fn rehearsal(&self, node: NodeId, means: &Means, service: &Service) -> Option<Rehearsal> {
         let mut spec = matches!(service.kind(), GroupKind::Program | GroupKind::Kept).then(|| service.spec.clone())?;
         let lines = spec.check.iter().filter(|_| spec.has_program()).chain(&spec.care.before_start).cloned().collect();
-        // The server behind an address alone runs on every node.
+        // If a service has only an address, its server runs on every node.
         spec.check
             .take_if(|_| service.spec.has_program() || service.is_stopped || self.catalog.maintained.contains(&service.group));
         let (mount, is_fit) = (self.mount(means, service).ok().flatten(), self.unfitness(node, means, service).is_none());

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - The service leases never wait for the store. So a service survives while the state is out of reach.
-//! - The owner releases the lock only when nothing of the resource group is left on its machine.
+//! - The owner releases the lock only when nothing of the group is left on its machine.
 //! - The owner reads the catalog after its first record is durable. A command reads the record after its catalog is durable. So
 //!   one of them sees the other.
 
@@ -40,9 +40,9 @@ const CLEAR: (Duration, Duration) = (Duration::from_millis(10), Duration::from_s
 /// The owner's part of the record.
 type Word = (Marking, Progress);
 
-/// What runs a resource group.
+/// The process or task that runs a resource group.
 enum Occupant {
-    /// The error says why the resource group has none.
+    /// The error says why the group has no supervisor.
     Supervisor(Result<Link, String>),
     Builtin(Box<Service>),
 }
@@ -71,8 +71,7 @@ impl Services {
         self.leave(&name, is_taken).await;
     }
 
-    /// Continues a resource group of the previous daemon. Without `life`, the lock is lost, and this only clears the resource
-    /// group.
+    /// Continues a resource group of the previous daemon. Without `life`, the lock is lost, and this only clears the group.
     pub(crate) async fn continue_group(self: Arc<Self>, name: Name, life: Option<Incarnation>) {
         if let Some(life) = life {
             let group = ResourceGroup { services: &self, name: &name, life };
@@ -196,7 +195,7 @@ impl ResourceGroup<'_> {
         BuiltinTerm::new(self.services, service, first.term, &is_held).run(first, tell).await
     }
 
-    /// Writes each new word, until the last one is durable or the lock is lost.
+    /// Writes each change of the record, until the last one is durable or the lock is lost.
     async fn record(&self, mut words: watch::Receiver<Word>, stored: &watch::Sender<Option<Marking>>) {
         let mut has_warned = false;
         while self.is_held() {
@@ -238,7 +237,7 @@ impl ResourceGroup<'_> {
         let (services, cluster) = (self.services, self.services.node.cluster());
         let (mut worlds, mut plans, mut progress) =
             (services.world.subscribe(), services.plans.subscribe(), word.borrow().1.clone());
-        // The supervisor's own word.
+        // The supervisor's own report.
         let (mut said, mut insides) = (progress.clone(), checkpointers.insides.subscribe());
         // `yields` is the service lease that went with the last orders of this term.
         let (mut sent, mut yields, mut confirmed, mut next) = (None::<Orders>, None::<u64>, 0, Instant::now());
@@ -323,8 +322,7 @@ impl ResourceGroup<'_> {
         }
     }
 
-    /// Clears the resource group, and gives the last word. `lost` says what has happened to the services, if they did not end in
-    /// order.
+    /// Clears the group, and completes its record. `lost` says what has happened to the services, if they did not end in order.
     async fn end(&self, word: &watch::Sender<Word>, lost: Option<Reason>) {
         self.services.set_stage(self.name, Stage::Passing);
         let (marking, before) = word.borrow().clone();

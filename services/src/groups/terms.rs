@@ -1,7 +1,6 @@
 //! Keeps the term of a service from falling when it changes its resource group.
 //!
-//! Each resource group counts its own terms. A service adds its *lead* to that count, so outside systems can refuse its old
-//! owners.
+//! Each group counts its own terms. A service adds its *lead* to that count, so outside systems can refuse its old owners.
 
 use super::catalog::Catalog;
 use super::handover::Mark;

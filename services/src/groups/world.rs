@@ -1,4 +1,4 @@
-//! The state of all resource groups, as one node has read it: the catalog, each node's offer, and each resource group's record.
+//! The state of all resource groups, as one node has read it: the catalog, each node's offer, and each group's record.
 
 use super::catalog::{Catalog, Edition, Service, Term};
 use super::handover::Mark;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 pub(crate) const CATALOG: &str = "catalog";
 
-/// A node's word on what it can run. It ends with the node's incarnation, because the next daemon may have other settings.
+/// Says what a node can run. It ends with the node's incarnation, because the next daemon may have other settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Offer {
     pub life: Incarnation,
@@ -45,11 +45,12 @@ pub(crate) struct History {
     /// The number of terms that have ended so.
     pub terms: u32,
     pub failures: Failures,
-    /// The nodes that have given up before the first service was ready. Quiet minutes do not mend such a node.
+    /// The nodes that have given up before the first service was ready. Time alone does not clear such a failure.
     pub failed_starts: Vec<NodeId>,
 }
 
-/// The newest owner's word on a resource group. It outlives the resource group, so that the terms of a name only rise.
+/// The state of a resource group, as its newest owner has stored it. It outlives the group, so that the terms of a name only
+/// rise.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Record {
@@ -156,7 +157,7 @@ impl Record {
         }
     }
 
-    /// Takes in the supervisor's newest word.
+    /// Adds the supervisor's newest report.
     pub(crate) fn update(&mut self, progress: Progress) {
         // If the start works on a node where it has failed, the cause was probably common to all.
         if progress.has_served && self.node().is_some_and(|node| self.history.failed_starts.contains(&node)) {
@@ -221,7 +222,7 @@ impl World {
         self.holders.get(group).map(|(node, _)| *node)
     }
 
-    /// A resource group's record, if its writer still holds the resource group.
+    /// A resource group's record, if its writer still holds the group.
     pub(crate) fn live(&self, group: &Name) -> Option<&Record> {
         self.records
             .get(group)

@@ -262,7 +262,7 @@ impl Supervisor {
                 *counts &= is_calm && !run.member.is_maintained && !(is_stalled && may_suffer);
             }
             run.began += if is_calm && (is_stalled || run.member.is_maintained) { passed } else { Duration::ZERO };
-            // The failures that have earned a start its time must outlast it.
+            // A start keeps the extra time that earlier failures have earned it, so these failures must not expire meanwhile.
             if run.limit > run.member.spec.start_time() && matches!(run.phase, Phase::Launching | Phase::Starting) {
                 self.quiet_since = now;
             }
@@ -470,7 +470,7 @@ impl Supervisor {
         }
     }
 
-    /// Finds the runs that must end. Each takes those with it that follow it in the orders.
+    /// Finds the runs that must end, and the runs that follow these in the orders.
     fn doom(&mut self) {
         let mut is_broken = self.has_given_up;
         for member in &self.orders.members {
@@ -540,7 +540,7 @@ impl Supervisor {
         });
     }
 
-    /// The supervisor's word to the daemon.
+    /// The supervisor's report to the daemon.
     #[must_use]
     pub fn report(&self) -> Report {
         let ordered = self.orders.members.iter().map(|member| &member.name);

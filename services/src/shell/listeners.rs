@@ -75,11 +75,11 @@ impl Drop for Counted {
     }
 }
 
-/// The task that serves a listen address, and a second descriptor of its listener.
+/// The task that accepts clients at an address, and a second descriptor of its listener.
 struct Open(AbortHandle, OwnedFd);
 
 impl Open {
-    /// Frees the port at once. The task ends only later, and another listen address may want the port now.
+    /// Frees the port at once. The task ends only later, and another service may want the port now.
     fn close(&self) {
         self.0.abort();
         let _ = socket2::SockRef::from(&self.1).shutdown(Shutdown::Both);
@@ -204,7 +204,7 @@ fn clients_max() -> u64 {
     (setrlimit(Resource::RLIMIT_NOFILE, wanted, hard).map_or(soft, |()| wanted) / 3).min(CLIENTS_MAX)
 }
 
-/// Serves a listen address. Its connections end with this task.
+/// Accepts the clients at an address. Their connections end with this task.
 async fn accept(
     own: Counted,
     services: Weak<Services>,

@@ -109,7 +109,7 @@ pub struct Linux {
     /// All means except the mounts.
     means: Mutex<Means>,
     guards: Arc<Guards>,
-    /// Its listeners.
+    /// The sockets at which the clients of stores and troupes connect.
     pub listeners: Listeners,
 }
 

@@ -19,7 +19,7 @@ const CHECK_MISSES: u32 = 3;
 const CHECK_TIME_MIN: Duration = Duration::from_millis(100);
 const DIRS_MAX: usize = 8;
 
-/// Those options.
+/// The options for checks, for a service's own commands, and for its placement.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Care {

@@ -15,7 +15,7 @@ const HEADERS_MAX: usize = 64;
 /// The time for which a connection may be idle, and in which a request or a response must pass.
 const TIME_MAX: Duration = Duration::from_secs(60);
 
-/// What a caller's head says.
+/// The head of a request that the server has accepted.
 struct Admitted {
     /// Its own length, and that of the body.
     lengths: (usize, usize),

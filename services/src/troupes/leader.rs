@@ -72,7 +72,7 @@ struct LeaderState<'a> {
 struct Leader<'a> {
     home: &'a BuiltinTerm<'a>,
     book: Mutex<LeaderState<'a>>,
-    /// Counts the changes of the book.
+    /// Counts the changes of the state.
     changes: watch::Sender<u64>,
     log_files: Files<'a>,
     image_files: Files<'a>,
@@ -197,7 +197,7 @@ impl<'a> Leader<'a> {
         self.home.services.calls.answer(caller, encode(answer));
     }
 
-    /// Changes the book, and makes all that follows from that durable.
+    /// Changes the leader's state, and makes the new entries durable.
     async fn change<T>(&self, change: impl FnOnce(&mut LeaderState<'a>) -> T) -> Outcome<T> {
         let mut book = self.book.lock().await;
         let result = change(&mut book);

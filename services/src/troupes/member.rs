@@ -40,7 +40,7 @@ impl Digest {
 pub struct Nested {
     /// The other troupe.
     pub troupe: Name,
-    /// The line.
+    /// The text of the call.
     pub line: Bytes,
     /// The id, if the program has chosen one.
     pub id: Option<Bytes>,
@@ -55,7 +55,7 @@ impl Nested {
 /// The answer to a nested call. The error is a sentence.
 pub type NestedAnswer = Result<Bytes, String>;
 
-/// The shim tells its program this.
+/// An input from the shim to its program.
 pub enum Heard<'a> {
     /// A call.
     Line(&'a [u8]),
@@ -63,9 +63,9 @@ pub enum Heard<'a> {
     Answer(&'a NestedAnswer),
 }
 
-/// The program answers with this.
+/// An output of the program.
 pub enum Said {
-    /// Its reply.
+    /// The reply to the present call.
     Reply(Bytes),
     /// A call of its own.
     Call(Nested),
@@ -82,10 +82,10 @@ pub trait Program {
     /// Whether the program still runs.
     fn is_alive(&mut self) -> bool;
 
-    /// Waits for the program's next word.
+    /// Sends an input, and waits for the program's next output.
     ///
     /// # Errors
-    /// If it ends, or the limit does.
+    /// If the program ends, or exceeds the time limit.
     fn tell(&mut self, heard: Heard<'_>, limit: Duration) -> Result<Said, String>;
 
     /// The time of all calls so far.
@@ -234,7 +234,7 @@ impl<P: Program> Member<P> {
         Member { program, state: State::default(), serial: (Term(0), 0), image: Ok(Vec::new()), saved_at: Duration::ZERO }
     }
 
-    /// Its program.
+    /// Lets the shim reach the program between two orders.
     pub fn program(&mut self) -> &mut P {
         &mut self.program
     }

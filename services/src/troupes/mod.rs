@@ -41,7 +41,7 @@ const ID_BYTES_MAX: usize = 256;
 /// How long a caller waits for a majority.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(24 * 3600);
 
-/// A call.
+/// One request to a troupe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Call {
     /// The troupe executes each id once.

@@ -22,7 +22,7 @@ impl Service {
 }
 
 impl Catalog {
-    /// A troupe does without a member for a while, so that one needs no other node before it yields.
+    /// A troupe can work without one member for a while. So a member may yield its node although no other node is free.
     pub(crate) fn is_member(&self, group: &Name) -> bool {
         self.get(group).and_then(Service::as_member).is_some()
     }
@@ -45,7 +45,7 @@ impl World {
         self.catalog.get(group).is_some_and(|own| self.rivals(node, own).any(|other| other.name < own.name))
     }
 
-    /// The node whose death has freed a member's resource group, and how long the other nodes leave the resource group to it.
+    /// The node whose death has freed a member's resource group, and how long the other nodes leave the group to it.
     pub(crate) fn awaited(&self, group: &Name) -> Option<(NodeId, Duration)> {
         let time = self.catalog.get(group)?.as_member()?.replace_after;
         Some((self.records.get(group).filter(|record| record.mark != Mark::Released)?.node()?, time))

@@ -1,4 +1,4 @@
-//! The state and the problems of a troupe, as its leader tells them.
+//! The state and the problems of a troupe, as its leader reports them.
 
 use crate::Name;
 use crate::groups::catalog::{Edition, Service};
@@ -10,7 +10,7 @@ use node::report::size::human;
 use node::report::status::{Level, MemberStatus, Problem, ServiceStatus, Standing, node_name};
 use serde::{Deserialize, Serialize};
 
-/// The word of a troupe's leader.
+/// The report of a troupe's leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Roster {

@@ -98,7 +98,7 @@ pub(super) fn transfer(call: &mut Call<'_>, from: End, to: End) -> Outcome {
         return Ok(Reply::Nil);
     };
     call.list(2)?;
-    // In this order, a list that turns is never empty, and keeps its deadline.
+    // In this order, a list that rotates is never empty, and keeps its deadline.
     call.apply(Effect::Push(call.key(2), to, vec![item.clone()]));
     call.apply(Effect::Pop(call.key(1), from, 1));
     Ok(Reply::Bulk(item))

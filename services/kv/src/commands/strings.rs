@@ -7,7 +7,7 @@ use crate::reply::{OK, Outcome, Reply, SYNTAX};
 use crate::table::{Effect, Millis, Value};
 use bytes::Bytes;
 
-/// `APPEND` makes no longer string.
+/// The size limit of a string that `APPEND` makes.
 const BYTES_MAX: usize = 32 << 20;
 
 impl Call<'_> {

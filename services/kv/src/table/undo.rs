@@ -118,7 +118,7 @@ impl Table {
                 }
             }
         }
-        // The limit of the memory does not count the space of what is taken back.
+        // The memory limit does not count the space of undone effects.
         for key in edited {
             match Arc::make_mut(&mut self.shards[shard_of(&key)]).get_mut(&key).map(|entry| &mut entry.value) {
                 Some(Value::String(text)) => *text = Bytes::copy_from_slice(text),

@@ -1,6 +1,6 @@
 //! Runs CRIU. Its images lie in memory.
 //!
-//! CRIU calls a hook while the processes stand still. The hook waits for the shim, which so gets a moment of its own.
+//! CRIU calls a hook while the processes stand still. The hook waits for the shim, so the shim can act at that moment.
 
 use super::job::{Job, end_all, open_process, set_next_pid};
 use super::{SCRATCH, TICK, inputs, wait_for};

@@ -60,7 +60,7 @@ impl Job {
         self.process.as_fd()
     }
 
-    /// The end of the first process. This also buries the orphans, so no other child of the shim may run.
+    /// The end of the first process. This also reaps the orphans, so no other child of the shim may run.
     pub(crate) fn status(&mut self) -> Option<ExitStatus> {
         let whom = self.is_second.then(|| Pid::from_raw(self.pid));
         while let Ok(ended @ (WaitStatus::Exited(..) | WaitStatus::Signaled(..))) = waitpid(whom, Some(WaitPidFlag::WNOHANG)) {

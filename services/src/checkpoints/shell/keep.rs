@@ -223,7 +223,7 @@ pub(super) fn run(address: &Address, plan: &Plan, every: Option<Duration>, rules
 }
 
 impl<'a> Shim<'a> {
-    /// Waits for any news, and greets a new daemon.
+    /// Waits for any event, and greets a new daemon.
     fn look_around(&mut self, time: Duration, job: Option<&Job>) {
         let (supervisor, packets) =
             (io::stdout(), self.queues.as_ref().filter(|_| self.stage > Some(Stage::Unborn)).map(Queues::fd));

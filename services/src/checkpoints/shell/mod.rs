@@ -1,10 +1,10 @@
 //! `pulsar-cell`: the parent of a program that can be checkpointed (see [`crate::checkpoints::shim`]).
 //!
-//! The first process only makes a namespace of processes, and waits. Its child is process 1 there, and does the work in one thread.
-//! The program's ids begin at 1,000. So CRIU's own processes never take one of them during a restore.
+//! The first process only makes a namespace of processes, and waits. Its child is process 1 there, and does the work in one
+//! thread. The program's ids begin at 1,000. So CRIU's own processes never take one of them during a restore.
 //!
 //! Standard output is a socket to the supervisor. The supervisor shuts it down to ask for the end, and reads the shim's last
-//! words from it.
+//! message from it.
 
 pub(crate) mod criu;
 mod directory;
@@ -44,7 +44,7 @@ pub(crate) const NAME: &str = "pulsar-cell";
 pub(super) const PLAN: &str = "PULSAR_PLAN";
 /// A directory in memory that only this shim sees.
 pub(crate) const SCRATCH: &str = "/run/pulsar-cell";
-/// The longest wait between two looks around.
+/// The longest wait for an event.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 const NOTHING: Option<&str> = None;
 
@@ -102,7 +102,7 @@ fn close_inherited() -> io::Result<()> {
     Ok(())
 }
 
-/// Tells the supervisor why the shim ends, as the end of a sentence about the service.
+/// Tells the supervisor why the shim ends. The text ends a sentence about the service.
 fn last_words(text: &str) -> io::Result<()> {
     io::stdout().write_all(text.as_bytes()).and_then(|()| io::stdout().flush())
 }

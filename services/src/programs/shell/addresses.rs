@@ -26,7 +26,7 @@ const LIFETIME_S: u32 = 2;
 const FIRST_ANNOUNCEMENTS: u32 = 3;
 /// After that, it is announced once in this many renewals. That corrects the neighbours after a split.
 const ANNOUNCE_EVERY: u32 = 10;
-/// An address is lost after this many renewals without effect, or without a carrier. A cut of the cluster shows sooner.
+/// An address is lost after this many renewals without effect, or without a carrier. The cluster notices a cut link sooner.
 const MISSES_MAX: u32 = 8;
 /// How long a neighbour may take to say that it has an address.
 const PROBE_TIME: Duration = Duration::from_millis(200);

@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guard_takes_a_kills_file_along() {
+    fn removing_a_guard_removes_leftover_files() {
         let root = tempfile::tempdir().unwrap();
         let files =
             [root.path().join(UNITS).join("db.service.d/guard"), unit::no_stop_file(root.path(), "db.service.d".as_ref())];

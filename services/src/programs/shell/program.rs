@@ -353,7 +353,7 @@ impl Program {
         Ok(Reason::Other(describe(status) + if status.success() { ", but must stay in the foreground" } else { "" }))
     }
 
-    /// Returns the shim's last words.
+    /// Returns the shim's last message.
     async fn run_shim(self: &Arc<Self>, role: Role) -> io::Result<Reason> {
         let (own, theirs) = std::os::unix::net::UnixStream::pair()?;
         own.set_nonblocking(true)?;

@@ -53,7 +53,7 @@ enum Need {
     Path(String),
 }
 
-/// What the steps outside the mounts have found.
+/// The results of the steps outside the mounts.
 #[derive(Default)]
 struct Outline {
     found: Findings,
@@ -217,7 +217,7 @@ async fn launch(plan: &Plan, output: Stdio, limit: Duration) -> Option<io::Resul
     };
     let ended = timeout(limit, run).await.ok();
     let _ = killpg(group, Signal::SIGKILL);
-    // A process that hangs in a mount must not get company with each rehearsal.
+    // If a process hangs in a mount, later rehearsals must not add further ones.
     let _ = child.kill().await;
     ended
 }

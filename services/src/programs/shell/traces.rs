@@ -170,7 +170,7 @@ impl Supervisors {
         self.load(group).iter().for_each(|traces| _ = traces.strike_outside());
     }
 
-    /// Strikes, and removes all traces. Returns false if a process is still there.
+    /// Like `strike`, and removes all traces. Returns false if a process is still there.
     pub(crate) fn clear(&self, group: &Name) -> bool {
         self.strike(group);
         if let Some(traces) = self.load(group) {

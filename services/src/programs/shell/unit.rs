@@ -22,7 +22,7 @@ const RUNTIME_UNITS: &str = "/run/systemd/system";
 const DROP_IN: &str = "zz-pulsar.conf";
 /// The file that takes a unit's commands for a stop away, and its text.
 const NO_STOP: (&str, &str) = ("zz-pulsar-kill.conf", "[Service]\nRestart=no\nExecStop=\nExecStopPost=\n");
-/// The pause between two blows at a unit that runs without a supervisor, and their number.
+/// The pause between two kills of a unit that runs without a supervisor, and their number.
 const BLOWS: (Duration, u32) = (Duration::from_millis(50), 40);
 
 /// Whether systemd runs this machine.

@@ -199,7 +199,7 @@ fn programs_freeze_without_a_lease() {
 }
 
 #[test]
-fn a_deaf_program_is_killed_then_stuck() {
+fn an_unkillable_program_counts_as_stuck() {
     let mut bench = Bench::new(&["a"], None);
     bench.pass(2);
     (bench.obeys, bench.members) = (false, Vec::new());
