@@ -54,7 +54,7 @@ pub enum Request {
     },
     /// List the tokens that can still be used.
     TokenList,
-    /// Revoke a token.
+    /// Make a join token invalid.
     TokenRevoke {
         /// The token, or its id as in `TokenList`; `None` for all.
         token: Option<String>,

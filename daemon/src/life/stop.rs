@@ -41,8 +41,8 @@ impl Daemon {
         let told = *node.events().newest().borrow();
         let has_lost = written.tell_lost(node).await;
         loss_notes::save_at_last(node, &self.settings).await;
-        // Until here, the descriptor keepers would have told of a crash during the last flush.
-        // After a failed start, they keep the mounts for the next daemon.
+        // Until here, the descriptor keepers would have reported a crash during the last flush. After a failed start, they keep
+        // the mounts for the next daemon.
         if !matches!(cause, Cause::Failed(_)) || mounts.leave_untouched().await.is_none() {
             mounts.fd_keepers.dismiss();
         }

@@ -22,7 +22,7 @@ const REFUSAL: Duration = Duration::from_secs(60);
 /// The maximum number of such groups.
 const REFUSED_MAX: usize = 4096;
 
-/// The blocks of all mounts.
+/// The blocked programs of all mounts.
 #[derive(Default)]
 pub(crate) struct MountBlocklist {
     /// The servers of the mounts, each with the name under which it reports losses.
@@ -38,7 +38,7 @@ struct Found {
     /// The time of the last refusal, by file system and control group.
     refused: BTreeMap<(String, String), Duration>,
     blocked_units: BlockedUnits,
-    /// When the newest of the finished searches began, or an administrator lifted the blocks.
+    /// When the newest of the finished searches began, or when an administrator unblocked the programs.
     as_of: Duration,
 }
 

@@ -23,7 +23,7 @@ pub(crate) struct Held {
     pub(super) mounted: Remembered,
     fd_keeper: FdKeeper,
     mount_fds: MountFds,
-    /// The inodes of `loss`. The descriptor keeper adds those whose pages it refuses later, and the mount must then report again.
+    /// The inodes of `loss`. The keeper adds those whose pages it refuses later, and the mount must then report again.
     recorded: BTreeSet<u64>,
 }
 
@@ -54,8 +54,8 @@ impl Held {
     }
 }
 
-/// Ends the descriptor keeper of a mount that is gone, once the changes in its mount state are durable. It would tell of their
-/// loss in a crash.
+/// Ends the descriptor keeper of a mount that is gone, once the changes in its mount state are durable. It would report their
+/// loss after a crash.
 pub(super) async fn release_when_saved(fd_keeper: Option<FdKeeper>, fs: Arc<FileSystem>, _mount_state: Arc<MountState>) {
     if matches!(fs.sync().await, Err(fs::FsError::Disk(sld::DiskError::Shutdown))) {
         // The daemon records the loss itself, and then ends all descriptor keepers.

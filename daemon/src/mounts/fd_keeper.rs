@@ -1,22 +1,22 @@
-//! `pulsar-holder`: a small process for each mount, which keeps the kernel's connection open if the daemon crashes.
+//! `pulsar-holder`, the *descriptor keeper*: a small process for each mount, which keeps the kernel's connection open if the
+//! daemon crashes.
 //!
-//! The descriptor keeper gets a *parcel* from the daemon: the descriptor of /dev/fuse, the mount's mount state, and a label. It
-//! then sleeps until the daemon's end of their socket closes. The next daemon connects to the descriptor keeper's socket in the
-//! directory of descriptor keepers, and gets the same parcel. It sends `TAKE` when it can serve the mount, and the descriptor
-//! keeper sleeps again.
+//! The keeper gets the [`MountFds`] from the daemon: the descriptor of /dev/fuse, the mount state, and a label. It then sleeps
+//! until the daemon's end of their socket closes. The next daemon finds the keeper's socket in a directory, connects, and gets
+//! the same descriptors. It sends `TAKE` when it can serve the mount, and the keeper sleeps again.
 //!
-//! In a planned restart the next daemon inherits the daemon's end of the socket, so the descriptor keeper keeps sleeping. If that
-//! daemon fails to start, the socket closes as in a crash. Otherwise the daemon replaces the descriptor keeper before it takes
-//! the mount's first request.
+//! In a planned restart the next daemon inherits the daemon's end of the socket, so the keeper continues to sleep. If that daemon
+//! fails to start, the socket closes as in a crash. Otherwise the daemon replaces the keeper before it takes the mount's first
+//! request.
 //!
-//! systemd's descriptor store cannot replace the descriptor keeper. Threads of a crashed daemon may wait for their own mount, and
-//! the process ends only when they get an answer.
+//! systemd's descriptor store cannot replace the keeper. Threads of a crashed daemon may wait for their own mount, and the
+//! process ends only when they get an answer.
 //!
 //! Invariants:
-//! - Either the descriptor keeper or a daemon reads the mount's requests, never both.
-//! - Without a daemon, programs wait for a limited time. The descriptor keeper then exits, and their calls return `ENOTCONN`.
-//! - A descriptor keeper that ends without a daemon leaves a note of the changes that the crash has lost.
-//! - A descriptor keeper may be older than the daemon, so the messages between it and the next daemon never change.
+//! - Either the keeper or a daemon reads the mount's requests, never both.
+//! - Without a daemon, programs wait for a limited time. The keeper then exits, and their calls return `ENOTCONN`.
+//! - A keeper that ends without a daemon leaves a note of the changes that the crash has lost.
+//! - A keeper may be older than the daemon, so the messages between it and the next daemon never change.
 //!
 //! Excludes: the mount state, and which requests wait (`fuse`).
 
@@ -42,7 +42,7 @@ pub const NAME: &str = "pulsar-holder";
 
 const TAKE: u8 = b'T';
 const DONE: u8 = b'D';
-/// The daemon needs the descriptor keeper no more. An older descriptor keeper ignores this, and finds that its mount is gone.
+/// The daemon needs the descriptor keeper no more. An older keeper ignores this, and finds that its mount is gone.
 const RELEASE: u8 = b'R';
 /// How often the descriptor keeper looks at its sockets and at the waiting threads while the mount has no daemon.
 const TICK: Duration = Duration::from_millis(20);
@@ -84,7 +84,7 @@ pub struct FdKeepers {
     state_dir: PathBuf,
 }
 
-/// A daemon's connection to a descriptor keeper. When it closes, the descriptor keeper assumes a crash.
+/// A daemon's connection to a descriptor keeper. When it closes, the keeper assumes a crash.
 pub(crate) struct FdKeeper {
     socket: UnixStream,
     process: Process,
@@ -208,7 +208,7 @@ impl FdKeeper {
         Some(FdKeeper { socket: socket.into(), process: named(name)? })
     }
 
-    /// Gives a new descriptor keeper a mount that this process serves. Blocks until the descriptor keeper is ready.
+    /// Gives a new descriptor keeper a mount that this process serves. Blocks until the keeper is ready.
     pub(crate) fn give(&self, mount_fds: &MountFds) -> io::Result<()> {
         mount_fds.send(&self.socket)?;
         self.expect_done()
@@ -321,7 +321,7 @@ impl Holding<'_> {
         Err(io::Error::other("pulsard has not come back, so its mount returns errors from now on"))
     }
 
-    /// Sends the parcel to a daemon that has connected.
+    /// Sends the mount's descriptors to a daemon that has connected.
     fn greet(&self) -> Option<UnixStream> {
         let (daemon, _) = self.listener.accept().ok()?;
         self.mount_fds.send(&daemon).and_then(|()| daemon.set_nonblocking(true)).ok().map(|()| daemon)

@@ -1,7 +1,6 @@
-//! Gives each served mount a descriptor keeper, and replaces a descriptor keeper that has ended.
+//! Gives each served mount a descriptor keeper, and replaces a keeper that has ended.
 //!
-//! Invariant: a mount never has two descriptor keepers, and never one with an outdated mount state while the daemon takes its
-//! requests.
+//! Invariant: a mount never has two keepers, and never one with an outdated mount state while the daemon takes its requests.
 
 use super::fd_keeper::{FdKeeper, MountFds, NAME};
 use super::{Mounts, Remembered};

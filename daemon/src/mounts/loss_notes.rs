@@ -81,7 +81,7 @@ fn read<T: DeserializeOwned>(file: &Path) -> io::Result<T> {
     Ok(serde_json::from_slice(&std::fs::read(file)?)?)
 }
 
-/// The notes with their files, oldest first. A damaged note still tells of a loss.
+/// The notes with their files, oldest first. A damaged note still reports a loss.
 fn read_notes(settings: &Settings) -> Vec<(PathBuf, Note)> {
     let places = [settings.state_dir.join(NOTES), spare_dir(settings).join(NOTES)];
     let files = places.into_iter().flat_map(std::fs::read_dir).flatten().flatten().map(|entry| entry.path());
@@ -115,7 +115,7 @@ fn leave_spare_notes(settings: &Settings, losses: Vec<Loss>) -> io::Result<()> {
     missing.try_for_each(|loss| Note::new(&loss.time_ms.to_string(), loss).leave(&spare_dir(settings)))
 }
 
-/// Gives a node the losses of earlier daemons. `held` come from the mount states of the mount descriptor keepers.
+/// Gives a node the losses of earlier daemons. `held` come from the mount states in the descriptor keepers.
 pub(crate) async fn hand_to(node: &Arc<Node>, settings: &Settings, name: &str, held: Vec<Note>) {
     let (files, left): (Vec<_>, Vec<_>) = read_notes(settings).into_iter().unzip();
     let remove = move || files.into_iter().for_each(|file| drop(std::fs::remove_file(file)));

@@ -66,7 +66,7 @@ impl Mounts {
                 self.note_failed_handover(format!("cannot take over the mount on {}: {e}", dir.display()));
             }
         }
-        // An administrator may have acknowledged a loss while the blocks were on their way.
+        // An administrator may have acknowledged a loss while the blocked programs were on their way to this daemon.
         self.node.unblock_programs();
         if had_locks && !self.node.locks().0.has_inherited() {
             let text = "the cluster did not wait for this node, so its file locks are lost; restart the programs that held them";

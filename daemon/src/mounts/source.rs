@@ -4,7 +4,7 @@ use cluster::config::SnapshotPoint;
 use node::Node;
 use node::failure::{Failure, Outcome};
 
-/// What a mount shows.
+/// The file system or the snapshot that a mount shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Source<'a> {
     /// The name of the file system.

@@ -193,7 +193,7 @@ async fn tail(mut input: impl AsyncRead + Unpin, limit: usize) -> Vec<u8> {
     bytes
 }
 
-/// What a receiver has printed.
+/// The output of a receiver.
 #[derive(Debug)]
 pub(super) struct Printed {
     pub(super) output: Vec<u8>,

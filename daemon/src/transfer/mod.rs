@@ -125,14 +125,14 @@ pub enum Order {
     Remove {
         /// The file system.
         fs: String,
-        /// Its target.
+        /// The address of the copy.
         target: String,
     },
     /// Run a replication now.
     Run {
         /// The file system.
         fs: String,
-        /// Its target.
+        /// The address of the copy.
         target: String,
         /// Whether the run may undo foreign changes there, skip refused files, or fill a target that has lost all.
         force: bool,
@@ -177,14 +177,14 @@ pub enum Order {
     Verify {
         /// The file system.
         fs: String,
-        /// Its target.
+        /// The address of the copy.
         target: String,
     },
     /// Compare the copy of a replication, and run it with all that differs.
     Repair {
         /// The file system.
         fs: String,
-        /// Its target.
+        /// The address of the copy.
         target: String,
     },
 }

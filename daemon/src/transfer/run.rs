@@ -107,7 +107,6 @@ fn gives_up(own: &Snapshots, partial: &PartialStream, trigger: Trigger) -> bool 
     }
 }
 
-/// The progress of a run.
 struct RunProgress {
     run: Run,
     report: TargetReport,

@@ -20,7 +20,7 @@ const WINDOW: Duration = Duration::from_secs(600);
 /// How long a unit waits for the end of other units.
 const OTHERS_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// What the restarts need of systemd.
+/// The calls of systemd that the restarts need.
 pub(super) trait Systemd {
     fn show(&self, unit: &str) -> io::Result<Properties>;
     /// Sends SIGKILL to all processes of a control group at once.

@@ -44,7 +44,7 @@ const BROKEN_MAX: usize = 20;
 
 type Shared = BTreeMap<String, String>;
 
-/// What this node knows about the volumes.
+/// This node's knowledge of the volumes and their drivers.
 pub(crate) struct Volumes {
     driver: Driver,
     state: Mutex<State>,
