@@ -1,4 +1,4 @@
-//! What this crate asks of the node's daemon. The caller can repeat each request.
+//! The requests of this crate to the node's daemon. The caller can repeat each request.
 
 use crate::Result;
 use linux::Device;
@@ -39,7 +39,7 @@ pub struct Tenancy {
 /// The answer to a request for a tenancy.
 #[derive(Clone, Debug, Default)]
 pub struct Grant {
-    /// The tenants that have prevented it. Without any, the user has the tenancy.
+    /// The tenants that have prevented the tenancy. If there are none, the user has it.
     pub in_the_way: Vec<Tenancy>,
     /// Whether this node's changes still fail there, because one of its users has lost a tenancy.
     pub is_fenced: bool,
@@ -61,7 +61,7 @@ pub struct Usage {
 /// A snapshot of a file system.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Snapshot {
-    /// Its name.
+    /// The `NAME` in `.snapshots/NAME`.
     pub name: String,
     /// Its time, in seconds since 1970.
     pub taken_s: u64,
@@ -81,14 +81,14 @@ pub enum Blocked {
     },
     /// A control group that has got a refusal.
     Group {
-        /// Its path.
+        /// The path of the group in the hierarchy.
         path: String,
         /// The time since the refusal.
         age: Duration,
     },
 }
 
-/// What no longer works on this node.
+/// The programs, tenancies and mounts that no longer work on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Broken {
     /// The blocked programs, each with the name of the file system.
@@ -147,7 +147,7 @@ pub trait Daemon: Send + Sync {
     fn release(&self, fs: &str, user: &str) -> Result<()>;
     /// The tenancies of all nodes.
     fn tenancies(&self, fs: &str) -> Result<Vec<Tenancy>>;
-    /// What no longer works on this node.
+    /// Finds the programs, tenancies and mounts that no longer work on this node.
     fn broken(&self) -> Result<Broken>;
 
     /// The snapshots of a file system, oldest first.
@@ -169,6 +169,6 @@ pub trait Daemon: Send + Sync {
     fn set_setting(&self, key: &str, value: Option<&str>) -> Result<()>;
     /// Adds a line to the node's events.
     fn event(&self, is_bad: bool, text: &str);
-    /// Tells the daemon that the driver runs, and how it fares.
+    /// Reports the driver's state, and so tells the daemon that the driver runs.
     fn report(&self, report: &Report);
 }

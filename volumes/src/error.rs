@@ -33,7 +33,7 @@ pub struct Error {
 }
 
 impl Error {
-    /// Joins the two.
+    /// Makes an error of this kind.
     pub fn new(kind: Kind, message: impl Into<String>) -> Error {
         Error { kind, message: message.into() }
     }

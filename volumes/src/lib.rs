@@ -46,7 +46,7 @@ pub struct Site {
     pub run_dir: PathBuf,
     /// The file in which the daemon leaves the cluster's settings.
     pub settings: PathBuf,
-    /// The socket for Docker.
+    /// The path at which Docker looks for the plugin.
     pub docker_socket: PathBuf,
     /// The kubelet's directory, if the node's settings name it.
     pub kubelet_dir: Option<PathBuf>,

@@ -83,7 +83,7 @@ impl fmt::Display for Name {
     }
 }
 
-/// What a bind shows, or a clone copies.
+/// Names the directory that a bind shows, or that a clone copies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Handle {

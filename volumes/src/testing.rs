@@ -14,7 +14,7 @@ use std::sync::Arc;
 thread_local! {
     /// The steps that this thread makes before it crashes.
     static STEPS_LEFT: Cell<Option<u32>> = const { Cell::new(None) };
-    /// What happens in the place of that crash.
+    /// Runs instead of that crash.
     static EVENT: Cell<Option<Box<dyn FnOnce()>>> = const { Cell::new(None) };
     /// Whether each rename fails, as on a full file system with snapshots.
     pub(crate) static IS_FULL: Cell<bool> = const { Cell::new(false) };
@@ -48,7 +48,7 @@ pub(crate) fn meet_after(steps: u32, event: impl FnOnce() + 'static, work: impl 
     assert!(EVENT.take().is_none(), "the work has fewer steps");
 }
 
-/// What the daemons know.
+/// The state that the daemons share.
 #[derive(Default)]
 pub(crate) struct State {
     pub is_down: bool,

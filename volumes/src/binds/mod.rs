@@ -26,7 +26,7 @@ use std::time::Duration;
 /// A request for a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bind {
-    /// What it shows.
+    /// The directory that the bind shows.
     pub handle: Handle,
     /// The directory on which it is mounted.
     pub target: PathBuf,
@@ -60,7 +60,7 @@ pub(crate) fn table() -> Result<Vec<Mounted>> {
     linux::mounts::all().context(|| "cannot read the table of mounts".into())
 }
 
-/// The path by which the table of mounts knows a target, and the name of its record.
+/// The path of a target in the table of mounts, and the name of its record.
 fn place(client: Client, target: &Path) -> Result<(PathBuf, String)> {
     if !target.is_absolute() || target.file_name().is_none() {
         return Err(Error::new(Kind::Invalid, format!("cannot bind a volume on {target:?}; give an absolute path")));
@@ -90,7 +90,7 @@ impl Record {
         Record { device: (device.0, device.1), root: root.join(self.bind.handle.path()), ..self.clone() }
     }
 
-    /// Mounts the bind, in the place of a dead one.
+    /// Mounts the bind. It replaces a dead one.
     pub(crate) fn attach(&self, opened: &Opened) -> Result<()> {
         let Bind { handle, target, .. } = &self.bind;
         mounts::attach(&opened.dir, target, self.bind.flags()?).context(|| format!("cannot bind {handle} on {target:?}"))

@@ -56,7 +56,7 @@ impl<'a> Round<'a> {
         Ok(round.troubles.into_iter().collect())
     }
 
-    /// The turn for a record that has not changed since the round began.
+    /// Locks the bind of a record, unless the record has changed since the round began.
     fn bind_lock(&self, record: &Record) -> Option<BindLock<'a>> {
         let volumes = self.volumes;
         volumes.try_lock_bind(&record.user).filter(|_| volumes.record(&record.user).is_ok_and(|now| now.as_ref() == Some(record)))

@@ -54,7 +54,7 @@ pub(super) fn restarts(text: &str) -> Result<bool> {
     text.parse().or_else(|_| invalid(format!("'restart' is {text:?}; write \"true\" or \"false\"")))
 }
 
-/// What a storage class says.
+/// The parameters of a storage class.
 struct Class {
     fs: String,
     restarts: bool,
@@ -156,7 +156,7 @@ impl Driver {
         self.settle(&name)
     }
 
-    /// What the volume of a claim begins with.
+    /// Finds the first contents of a claim's volume.
     fn source(&self, claim: &Value, bytes: u64) -> Result<Option<Handle>> {
         let Some(source) = source_of(claim) else { return Ok(None) };
         let (namespace, name) = (claim.namespace(), source.text("/name"));

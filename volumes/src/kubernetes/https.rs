@@ -154,7 +154,7 @@ impl<R: BufRead> Read for Response<R> {
             self.begin_chunk()?;
         }
         let len = self.source.by_ref().take(self.left).read(buffer)?;
-        // Without a length, the end of the connection ends the body. TLS tells that from a cut.
+        // Without a length, the end of the connection ends the body. TLS distinguishes that from a broken connection.
         if self.left != u64::MAX {
             if len == 0 && self.left > 0 && !buffer.is_empty() {
                 return Err(io::Error::other("the response breaks off"));

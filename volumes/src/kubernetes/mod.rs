@@ -39,7 +39,7 @@ pub const DRIVER: &str = "pulsarfs";
 /// The label of the nodes that have the driver.
 pub const NODE_LABEL: &str = "pulsarfs/node";
 
-/// What the driver needs to reach Kubernetes. The cluster stores it as JSON.
+/// The addresses and credentials with which the driver reaches Kubernetes. The cluster stores them as JSON.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Setting {
     /// Each API server, as `HOST:PORT`.
@@ -59,7 +59,7 @@ impl Setting {
     }
 }
 
-/// What the threads of the driver share.
+/// The state that the threads of the driver share.
 struct Driver {
     volumes: Arc<Volumes>,
     api: Api,

@@ -86,7 +86,7 @@ pub(super) fn is_reclaimed(volume: &Value) -> bool {
         && volume.text("/spec/persistentVolumeReclaimPolicy") == "Delete"
 }
 
-/// What `volume.json` says about the claim of a volume. Later versions must read it.
+/// The part of `volume.json` that describes the claim of a volume. Later versions must read it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Claimed {

@@ -53,7 +53,7 @@ pub struct Spec {
     pub is_exclusive: bool,
     /// Whether the driver leaves its broken containers alone.
     pub never_restarts: bool,
-    /// What a rebuilt Kubernetes needs to get the volume back.
+    /// The description from which a rebuilt Kubernetes gets the volume back.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kubernetes: Option<Value>,
     /// The fields of later versions.

@@ -123,7 +123,7 @@ impl Volumes {
                 std::thread::sleep(TIDY_PAUSE);
                 continue;
             }
-            // A failure must not keep the other ones.
+            // One failure must not prevent the removal of the others.
             let results = Vec::from_iter(ids(&top, TRASH).context(what)?.iter().map(|id| self.empty(&top, TRASH, id)));
             results.into_iter().collect::<Result<()>>()?;
         }
