@@ -18,7 +18,7 @@ use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The daemon tells of its progress each second, but first waits for the cluster and for other commands.
+/// The daemon reports its progress each second, but first waits for the cluster and for other commands.
 const SILENCE_MAX: Duration = Duration::from_secs(3 * CHANGE.as_secs());
 pub(super) const TOO_OLD: &str = "the running pulsard is too old for this command; 'pulsar restart' starts the installed version";
 

@@ -73,7 +73,7 @@ pub(super) enum ReplicateCommand {
     Remove {
         /// Name of the file system
         fs: String,
-        /// The target
+        /// The address of the copy
         target: Address,
     },
 }
