@@ -65,9 +65,9 @@ pub enum Special {
 /// How a file is opened. Always with `O_NOFOLLOW`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OpenHow {
-    /// For reading.
+    /// Whether the descriptor may read.
     pub read: bool,
-    /// For writing.
+    /// Whether the descriptor may write.
     pub write: bool,
     /// `O_APPEND`.
     pub append: bool,

@@ -24,7 +24,7 @@ use std::sync::Arc;
 const OLD: u32 = 5000;
 const THEIRS: u32 = 30_000;
 
-/// What a program does to its file.
+/// A change that a program makes to its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     /// It needs no new block.
@@ -116,7 +116,7 @@ impl Shell {
     }
 }
 
-/// What a run has done to a node that returns.
+/// Says what a node must keep or drop when it returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Verdict {
     /// The node must keep all that no other node has used.

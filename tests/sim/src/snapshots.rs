@@ -1,4 +1,4 @@
-//! Adds snapshots and quotas to the exact and the concurrent workload. The nodes snapshot point, sweep and count with the
+//! Adds snapshots and quotas to the exact and the concurrent workload. The nodes take snapshots, sweep and count with the
 //! product's own code.
 //!
 //! - Beside the exact workload, each snapshot must equal the oracle of its snapshot point.

@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 /// The size of a large value.
 const BULK_BYTES: usize = 200_000;
 
-/// What all clients share.
+/// The state that all clients share.
 #[derive(Default)]
 struct Load {
     history: History,

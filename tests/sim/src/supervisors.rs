@@ -156,7 +156,7 @@ impl Floor {
             for (group, supervisor) in &host.supervisors {
                 let mut things =
                     Vec::from_iter((host.clock.now() < supervisor.core.until()).then(|| format!("a permit for {group}")));
-                // A machine that thaws may run its programs until its supervisor has had its turn. The manual names that limit.
+                // A machine that thaws may run its programs until its supervisor runs. The manual names that limit.
                 if !supervisor.is_frozen && host.frozen_until + Duration::from_millis(2 * LAG_MS) <= Instant::now() {
                     for (name, member) in &supervisor.programs {
                         things.push(format!("the program of {name}"));

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// What the taps of all nodes share with the workload.
+/// The state that the taps of all nodes share with the workload.
 #[derive(Default)]
 pub(super) struct Taps {
     /// All returns that have ended.

@@ -33,7 +33,6 @@ struct LeaseModel {
     dead: u32,
 }
 
-/// One node.
 #[derive(Clone, Debug)]
 struct Node {
     core: Membership,

@@ -43,7 +43,6 @@ struct TokenModel {
     breaks: u8,
     /// Number of nodes that die.
     deaths: u8,
-    /// The times of the time slices.
     time_slices: SliceTimes,
     /// Whether each node prefetches the token once.
     prefetches: bool,
