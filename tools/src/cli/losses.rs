@@ -25,7 +25,7 @@ pub(super) struct LossesArgs {
 
 #[derive(Debug, Subcommand)]
 enum LossesVerb {
-    /// Acknowledge all losses: clear the problem on all nodes, and let the blocked programs continue
+    /// Acknowledge all losses: clear the problem on all nodes, and let the affected programs continue
     Ack,
 }
 

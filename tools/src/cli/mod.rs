@@ -178,7 +178,7 @@ enum Command {
     Top(top::TopArgs),
     /// Show which processes hold file locks and which wait for them, on all nodes
     Locks(Format),
-    /// List the files that have lost data and the programs that are blocked, on all nodes; or acknowledge these losses
+    /// List the files that have lost data and the programs that this affects, on all nodes; or acknowledge these losses
     Losses(losses::LossesArgs),
     /// Show cluster events: membership, recovery, repairs, lost data
     Events(events::EventsArgs),
