@@ -1,5 +1,5 @@
 #!/bin/bash
-# Follows the recipe for the kernel's NFS server in docs/services.md, on three booted machines. Clients of the versions 3 and 4.2
+# Follows the recipe for the kernel's NFS server in docs/recipes.md, on three booted machines. Clients of the versions 3 and 4.2
 # write through a move, and through a cut of the owner. `machine.sh` runs this script. Give it the packages nfs-kernel-server,
 # nfs-common, libnfsidmap1 and rpcbind as FILEs.
 . "$(dirname "$0")/machines.sh"

@@ -1,11 +1,11 @@
 #!/bin/bash
-# Follows docs/mail.md: `PULSAR=PROGRAM mail.sh DIR1 DIR2 DIR3`. Dovecot runs on each node, and all deliver into one mailbox while
+# Follows docs/recipes.md: `PULSAR=PROGRAM mail.sh DIR1 DIR2 DIR3`. Dovecot runs on each node, and all deliver into one mailbox while
 # one node dies. Both survivors must then show each accepted message once, under the same UID.
 # needs: dovecot python3 unshare
 # with a network
 # only in 'ci long'
 set -euo pipefail
-page=$(realpath "$(dirname "$0")/../../docs/mail.md")
+page=$(realpath "$(dirname "$0")/../../docs/recipes.md")
 cluster=$(dirname "$1")
 scratch=$(mktemp -d -p "$cluster/state")
 chmod 755 "$cluster" "$cluster/state" "$scratch"
@@ -15,7 +15,7 @@ trap 'kill -9 "${servers[@]}" 2>/dev/null || true' EXIT
 
 for node in 1 2 3; do
     {
-        sed -n '/^```text/,/^```$/{/```/d;p}' "$page" | sed "s|/mnt/mail|${!node}/mail|"
+        sed -n '/^```dovecot/,/^```$/{/```/d;p}' "$page" | sed "s|/mnt/mail|${!node}/mail|"
         printf '%s\n' "base_dir = $scratch/$node" "state_dir = $scratch/$node/state" "log_path = $scratch/$node.log" \
             'protocols = imap lmtp' 'listen = *' 'ssl = no' 'disable_plaintext_auth = no' \
             'passdb {' 'driver = static' 'args = password=secret' '}' \

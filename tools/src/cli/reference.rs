@@ -137,12 +137,12 @@ fn setting_rows() -> [(&'static str, String, &'static str); 17] {
         (
             "restart_units",
             "none".into(),
-            "The systemd services that the daemon [kills and starts again](failures.md#restarting-barred-units) when a loss bars their programs. A `*` in a name stands for any text.",
+            "The systemd services that the daemon [kills and starts again](failures.md#restarting-units-automatically) when a loss bars their programs. A `*` in a name stands for any text.",
         ),
         (
             "docker_socket",
             "`\"/run/docker/plugins/pulsar.sock\"`".into(),
-            "The socket of the [plugin for Docker](volumes.md). A node with another `control` has `volumes/docker.sock` beside that.",
+            "The socket of the [plugin for Docker](docker.md). A node with another `control` has `volumes/docker.sock` beside that.",
         ),
         (
             "kubelet_dir",
