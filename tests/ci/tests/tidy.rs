@@ -7,6 +7,10 @@ use std::path::{Path, PathBuf};
 const FILE_LINES_MAX: usize = 1000;
 /// Maximum number of words in a test's name.
 const TEST_WORDS_MAX: usize = 7;
+/// Maximum number of words in the guides, as `wc -w` counts them.
+const GUIDE_WORDS_MAX: usize = 22_000;
+/// The pages in `docs/` that are no guides: the references, and the pages for developers.
+const NO_GUIDES: [&str; 8] = ["semantics", "commands", "settings", "problems", "protocol", "format", "kernel-cache", "testing"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the crate is in the workspace").to_owned()
@@ -270,17 +274,59 @@ fn no_task_local_value_switches_rules() {
     check(found.map(|(name, _)| format!("{name}: pass an argument instead of a task-local value")).collect());
 }
 
+/// The anchors that GitHub gives to the headings of a page.
+fn anchors(page: &str) -> Vec<String> {
+    let headings = page.split("```").step_by(2).flat_map(str::lines).filter(|line| line.starts_with('#'));
+    let kept = |c: char| c.is_alphanumeric() || " -_".contains(c);
+    headings.map(|line| line.trim_start_matches('#').trim().to_lowercase().replace(|c| !kept(c), "").replace(' ', "-")).collect()
+}
+
 #[test]
 fn links_in_documents_resolve() {
     let mut problems = Vec::new();
     for (name, text) in files().into_iter().filter(|(name, _)| name.ends_with(".md")) {
-        let dir = root().join(&name).parent().expect("a file is in a directory").to_owned();
-        for target in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
-            let path = target.split('#').next().unwrap_or_default();
-            if !path.is_empty() && !path.contains("://") && !dir.join(path).exists() {
+        let page = root().join(&name);
+        let targets = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for target in targets.filter(|target| !target.contains("://")) {
+            let (path, anchor) = target.split_once('#').unwrap_or((target, ""));
+            let path = if path.is_empty() { page.clone() } else { page.with_file_name(path) };
+            let has_anchor = || fs::read_to_string(&path).is_ok_and(|page| anchors(&page).iter().any(|one| one == anchor));
+            if !path.exists() || !anchor.is_empty() && !has_anchor() {
                 problems.push(format!("{name}: link to {target}, which does not exist"));
             }
         }
+    }
+    check(problems);
+}
+
+#[test]
+fn pages_that_comments_name_exist() {
+    let mut problems = Vec::new();
+    for (name, text) in sources() {
+        let pages = text.split("docs/").skip(1).filter_map(|rest| Some(rest.split_once(".md")?.0));
+        let pages = pages.filter(|page| page.chars().all(|c| c.is_ascii_lowercase() || c == '-'));
+        let missing = pages.filter(|page| !root().join(format!("docs/{page}.md")).exists());
+        problems.extend(missing.map(|page| format!("{name}: names docs/{page}.md, which does not exist")));
+    }
+    check(problems);
+}
+
+/// An administrator can read all guides in an evening, and finds each from the README.
+#[test]
+fn guides_are_short_and_listed() {
+    let readme = fs::read_to_string(root().join("README.md")).expect("the README can be read");
+    let (mut words, mut problems) = (readme.split_whitespace().count(), Vec::new());
+    for (name, text) in files() {
+        let page = name.strip_prefix("docs/").and_then(|rest| rest.strip_suffix(".md"));
+        if page.is_some_and(|page| !NO_GUIDES.contains(&page)) {
+            words += text.split_whitespace().count();
+            if !readme.contains(&format!("]({name})")) {
+                problems.push(format!("README.md: no link to {name}"));
+            }
+        }
+    }
+    if words > GUIDE_WORDS_MAX {
+        problems.push(format!("the guides have {words} words, more than {GUIDE_WORDS_MAX}: cut the rare cases"));
     }
     check(problems);
 }
