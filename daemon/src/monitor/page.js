@@ -6,7 +6,13 @@ const SLOW_MS = 100;
 const WORK_ROWS = 8;
 const QUOTA_ROWS = 5;
 const VOLUME_ROWS = 20;
+const NAMES_MAX = 3;
 const QUOTA_WARNING = 0.9;
+// A cell with more letters may wrap.
+const SHORT_CELL = 24;
+// A taller table would leave a gap below its neighbour.
+const PAIR_HEIGHT_PX = 480;
+const VOLUMES_FS = "pulsar.volumes";
 const CAUSES = {
   tokens: "Nodes wait for each other. Give each node its own files and directories if you can.",
   disks: "The disks of this node are slow or busy.",
@@ -22,8 +28,10 @@ function element(tag, children, properties = {}) {
 
 const paragraph = (children) => element("p", children);
 const state = (level, text) => element("span", text, { className: `state ${level}` });
-const bar = (value, max, text) => [element("progress", [], { value, max: max || 1, ariaLabel: text }), text];
-const space = (used, all) => bar(used, all, `${size(used)} of ${size(all)}`);
+const dim = (children) => element("span", children, { className: "dim" });
+const bar = (value, max, text, className = "") => [element("progress", [], { value, max: max || 1, ariaLabel: text, className }), text];
+const space = (used, all) => bar(used, all, `${size(used)} of ${size(all)}`, used > QUOTA_WARNING * all ? "warning" : "");
+const utc = (ms) => new Date(ms).toISOString().slice(0, 19).replace("T", " ");
 const sum = (items, key) => items.reduce((total, item) => total + item[key], 0);
 const short = (number) => number.toLocaleString("en", { maximumSignificantDigits: 3 });
 const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
@@ -34,21 +42,47 @@ function size(bytes) {
   return `${short(Math.round(bytes) / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"][power]}`;
 }
 
+// Omits the columns that are empty in all rows.
 function table(heads, rows) {
-  const row = (tag, cells) => element("tr", cells.map((cell) => element(tag, cell)));
-  return rows.length ? [element("table", [row("th", heads), ...rows.map((cells) => row("td", cells))])] : [];
+  const cell = (children, column) => {
+    const made = element("td", children === "" ? [] : children);
+    made.dataset.head = heads[column];
+    if (made.textContent.length > SHORT_CELL) made.className = "long";
+    return made;
+  };
+  const isUsed = heads.map((_, column) => rows.some((cells) => cells[column] !== ""));
+  const row = (cells) => element("tr", cells.filter((_, column) => isUsed[column]));
+  const all = [heads.map((head) => element("th", head)), ...rows.map((cells) => cells.map(cell))];
+  return rows.length ? [element("table", all.map(row))] : [];
+}
+
+// No width suits all names and fonts, so the page measures each table. A large one gets the full width, and then becomes a list.
+function fit() {
+  const parts = [...document.querySelectorAll("section > div")];
+  const tops = parts.map((part) => part.scrollTop);
+  const { scrollX, scrollY } = window;
+  const isCut = (part) => part.scrollWidth > part.clientWidth;
+  document.querySelectorAll(".apart, .stacked").forEach((marked) => marked.classList.remove("apart", "stacked"));
+  parts.filter((part) => isCut(part) || part.clientHeight > PAIR_HEIGHT_PX).forEach((part) => part.closest(".pair")?.classList.add("apart"));
+  parts.filter(isCut).forEach((part) => part.classList.add("stacked"));
+  // The page was shorter for a moment, which may have moved the reader.
+  parts.forEach((part, i) => part.scrollTop !== tops[i] && (part.scrollTop = tops[i]));
+  if (window.scrollY !== scrollY) scrollTo(scrollX, scrollY);
 }
 
 function servicesAnswer(services) {
   const down = services.filter(({ state }) => !["running", "stopped", "done"].includes(state));
   if (!down.length) return { level: "ok", text: services.some(({ state }) => state === "stopped") ? "all that should" : "yes" };
   const level = down.every(({ state }) => state === "starting") ? "warning" : "bad";
-  return { level, text: `no: ${down.map(({ name, state }) => `${name} is ${state}`).join(", ")}` };
+  const named = down.slice(0, NAMES_MAX).map(({ name, state }) => `${name} is ${state}`);
+  return { level, text: `no: ${named.join(", ")}${down.length > NAMES_MAX ? `, and ${down.length - NAMES_MAX} more` : ""}` };
 }
 
 function answers(status) {
-  const card = (question, { level, text }) =>
-    element("div", [element("h2", question), state(level, capital(text))], { className: `card ${level}` });
+  const card = (question, { level, text }) => {
+    const [, word, reason] = capital(text).match(/^([^,:]*)(.*)$/s);
+    return element("div", [element("h2", question), state(level, word), reason], { className: `card ${level}` });
+  };
   return [
     card("Is the data safe?", status.data_safe),
     card("Can a node be lost now?", status.can_lose_node),
@@ -70,7 +104,8 @@ function problems(status) {
   const all = [...status.problems, ...worn];
   if (!all.length) return paragraph("Nothing. No node or disk needs your attention.");
   const steps = (action) => action.split("; ").map((step) => paragraph(withCommands(`${capital(step)}.`)));
-  return all.flatMap(({ level, what, action }) => [paragraph(state(level, capital(what))), ...steps(action)]);
+  return all.map(({ level, what, action }) =>
+    element("div", [paragraph(state(level, capital(what))), ...steps(action)], { className: level }));
 }
 
 function progress(status, tasks) {
@@ -98,18 +133,22 @@ function nodeRow({ name, addr, up, leader, voter, ...node }, current) {
 
 function diskRow(disk, current) {
   const counts = Object.entries(disk.errors ?? {}).map(([kind, count]) => `${count} ${kind}`);
-  const errors = hasErrors(disk) ? state("warning", counts.join(", ")) : disk.errors ? "none" : "unknown";
+  const errors = hasErrors(disk) ? state("warning", counts.join(", ")) : dim(disk.errors ? "none" : "unknown");
   const health = state(levelOf(disk.state === "ok", current), disk.state + plans(disk));
-  return [`d${disk.id}`, disk.node, health, errors, space(disk.used_bytes, disk.size_bytes), disk.path ?? "unknown"];
+  return [`d${disk.id}`, disk.node, health, errors, space(disk.used_bytes, disk.size_bytes), disk.path ?? dim("unknown")];
 }
 
 // A node that is cut off knows only an old state.
 const levelOf = (good, current) => (!current ? "unknown" : good ? "ok" : "bad");
 const copies = (fs) => (fs.spread ? `${fs.copies}, spread by ${fs.spread}` : fs.copies);
-const age = (s) => (s < 7200 ? `${Math.floor(s / 60)} min` : s < 172800 ? `${Math.floor(s / 3600)} h` : `${Math.floor(s / 86400)} d`);
+function age(s) {
+  const [seconds, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([seconds]) => s >= 2 * seconds) ?? [1, "s"];
+  return `${Math.floor(s / seconds)}\u00a0${unit}`;
+}
 function snapshots({ count, age_s, schedule, paused_schedule }) {
   const kept = ["hourly", "daily", "weekly", "monthly"].filter((period) => schedule?.[period]).map((period) => `${schedule[period]} ${period}`);
-  return [count ? `${count}, the newest ${age(age_s)} old` : "none", ...(kept.length ? [`keeps ${kept.join(", ")}`] : paused_schedule ? ["its schedule is paused"] : [])].map(paragraph);
+  const plan = kept.length ? `keeps ${kept.join(", ")}` : paused_schedule && "its schedule is paused";
+  return [count ? `${count}, the newest ${age(age_s)} old` : dim("none"), ...(plan ? [dim(plan)] : [])].map(paragraph);
 }
 function sites({ replicas, role, received_s }) {
   const roles = {
@@ -117,50 +156,54 @@ function sites({ replicas, role, received_s }) {
     promoting: state("warning", "its promotion has not ended"),
     promoted: "promoted, so it refuses its old source",
   };
-  const copies = replicas.map(({ target, lag_s, lacks, state: word }) => {
+  const copies = replicas.flatMap(({ target, lag_s, lacks, state: word }) => {
     const counts = Object.entries(lacks).filter(([, count]) => count).map(([kind, count]) => `${kind}: ${count}`).join(", ");
     const level = { new: "unknown", whole: "ok", failing: "bad" }[word] ?? "warning";
-    return [state(level, word), `${counts && ` (${counts})`} at ${target}, ${age(lag_s)} behind`];
+    return [[state(level, word), `${counts && ` (${counts})`}, ${age(lag_s)} behind`], dim(target)];
   });
   const lines = [...(role ? [roles[role]] : []), ...copies];
-  return lines.length ? lines.map(paragraph) : "none";
+  return lines.length ? lines.map(paragraph) : dim("none");
 }
 const used = (fs) => (fs.used_bytes === null ? "unknown" : space(fs.used_bytes, fs.size_bytes));
 const fsRow = (fs) => [fs.name, copies(fs), used(fs), snapshots(fs.snapshots), sites(fs.snapshots)];
 const serviceState = (text) => (text === "stopped" ? text : state({ running: "ok", done: "ok", starting: "warning" }[text] ?? "bad", text));
 function serviceRow({ name, kind, node, seat, addresses, listen, partitions, members, checkpoint_at, starts, reason, ...service }) {
   const nodes = partitions ? [...new Set(partitions.map((part) => part.node).filter(Boolean))].join(" ") : (node ?? "");
-  const checkpoint = checkpoint_at ? `checkpoint of ${new Date(1000 * checkpoint_at).toLocaleString()}` : "";
+  const checkpoint = checkpoint_at ? `checkpoint of ${utc(1000 * checkpoint_at)} UTC` : "";
   const roster = members?.map((member) => `${member.node ?? "no node"}: ${member.state}`).join(", ");
   const detail = reason || roster || (partitions ? space(sum(partitions, "bytes"), sum(partitions, "max_bytes")) : checkpoint);
-  return [name, kind, serviceState(service.state), nodes, seat, listen ?? addresses.join(" "), starts, detail];
+  return [name, kind, serviceState(service.state), nodes, seat === name ? "" : seat, listen ?? addresses.join(" "), starts, detail];
 }
-const eventRow = ({ time_ms, bad, text }) => [
-  new Date(time_ms).toLocaleString([], { dateStyle: "short", timeStyle: "medium", hourCycle: "h23" }),
-  bad ? state("warning", text) : text,
-];
+const eventRow = ({ time_ms, bad, text }) => [dim(utc(time_ms)), bad ? state("warning", text) : text];
 
-function quotaRow(fs, { subject, used_bytes, limit_bytes, files, limit_files }) {
+const fullness = ({ used_bytes, limit_bytes, files, limit_files }) =>
+  Math.max(limit_bytes ? used_bytes / limit_bytes : 0, limit_files ? files / limit_files : 0);
+
+function quotaRow(fs, account) {
+  const { subject, used_bytes, limit_bytes, files, limit_files } = account;
   const who = subject === "root" ? "directory /" : Object.entries(subject)[0].join(" ").replace("directory", "directory with inode");
-  const part = Math.max(limit_bytes ? used_bytes / limit_bytes : 0, limit_files ? files / limit_files : 0);
-  const count = limit_files ? bar(files, limit_files, `${files} of ${limit_files}`) : `${files}`;
-  const fullness = state(part > QUOTA_WARNING ? "warning" : "ok", `${Math.floor(100 * part)} %`);
-  return [fs, who, fullness, limit_bytes ? space(used_bytes, limit_bytes) : size(used_bytes), count];
+  const percent = `${Math.floor(100 * fullness(account))} %`;
+  const full = fullness(account) > QUOTA_WARNING ? state("warning", percent) : percent;
+  const bytes = limit_bytes ? `${size(used_bytes)} of ${size(limit_bytes)}` : size(used_bytes);
+  return [[who, dim(` in ${fs}`)], full, bytes, limit_files ? `${files} of ${limit_files}` : `${files}`];
 }
 
 function fullest(quotas) {
-  const rows = Object.entries(quotas).flatMap(([fs, all]) => all.slice(0, QUOTA_ROWS).map((account) => quotaRow(fs, account)));
-  const hint = paragraph(withCommands("These accounts are nearest to their limits. 'pulsar quota list' shows all, with their names."));
-  return rows.length ? [...table(["File system", "Account", "Full", "Space", "Files"], rows), hint] : [];
+  // The volumes have their own table, but it does not show a lack of files.
+  const isNews = (fs, account) => fs !== VOLUMES_FS || !account.subject.directory || account.files > QUOTA_WARNING * (account.limit_files ?? Infinity);
+  const rows = Object.entries(quotas).flatMap(([fs, all]) =>
+    all.filter((account) => isNews(fs, account)).slice(0, QUOTA_ROWS).map((account) => quotaRow(fs, account)));
+  const hint = paragraph(dim(withCommands("These are the fullest. 'pulsar quota list' shows all, with their names.")));
+  return rows.length ? [...table(["Account", "Full", "Space", "Files"], rows), hint] : [];
 }
 
 function volumes(all) {
   const part = ({ used_bytes, size_bytes }) => (size_bytes ? used_bytes / size_bytes : 0);
   const row = ({ fs, name, used_bytes, size_bytes, nodes }) =>
-    [name, fs, size_bytes ? space(used_bytes, size_bytes) : size(used_bytes), nodes.join(", ")];
+    [fs === VOLUMES_FS ? name : `${fs}:${name}`, size_bytes ? space(used_bytes, size_bytes) : [size(used_bytes), dim(", no limit")], nodes.join(", ") || dim("no node")];
   const rows = [...all].sort((a, b) => part(b) - part(a)).slice(0, VOLUME_ROWS).map(row);
-  const hint = paragraph(withCommands(`These are the fullest of ${all.length} volumes. 'pulsar volume list' shows all.`));
-  return [...table(["Volume", "File system", "Space", "In use on"], rows), ...(all.length > rows.length ? [hint] : [])];
+  const hint = paragraph(dim(withCommands(`These are the fullest of ${all.length} volumes. 'pulsar volume list' shows all.`)));
+  return [...table(["Volume", "Space", "In use on"], rows), ...(all.length > rows.length ? [hint] : [])];
 }
 
 function verdict(rows, seconds) {
@@ -188,28 +231,27 @@ function work({ work, waits, seconds }) {
 
 function draw({ status, rates, tasks, events, quotas }) {
   document.title = `${status.problems.length ? `(${status.problems.length}) ` : ""}${status.cluster} · Pulsar`;
-  const hasLabels = status.nodes.some((node) => Object.keys(node.labels).length);
-  const nodeHeads = ["Node", "State", "Address", "Role", hasLabels ? "Labels" : ""];
   const parts = {
     cluster: `Pulsar cluster ${status.cluster}`,
-    source: `as node ${status.node} saw it at ${new Date().toLocaleTimeString([], { hourCycle: "h23" })}`,
+    source: `as node ${status.node} saw it at ${utc(Date.now()).slice(11)} UTC`,
     answers: answers(status),
     problems: problems(status),
     progress: progress(status, tasks),
     services: table(["Service", "Kind", "State", "Node", "Group", "Addresses", "Starts", "Detail"], status.services.map(serviceRow)),
-    nodes: table(nodeHeads, status.nodes.map((node) => nodeRow(node, status.current))),
+    nodes: table(["Node", "State", "Address", "Role", "Labels"], status.nodes.map((node) => nodeRow(node, status.current))),
     filesystems: table(["Name", "Copies", "Used", "Snapshots", "Other sites"], status.filesystems.map(fsRow)),
     volumes: volumes(status.volumes),
     quotas: fullest(quotas),
     disks: table(["Disk", "Node", "State", "Errors", "Allocated", "Path"], status.disks.map((d) => diskRow(d, status.current))),
     work: work(rates),
-    events: table(["Time", "Event"], events.map(eventRow)),
+    events: table(["Time (UTC)", "Event"], events.map(eventRow)),
   };
   for (const [id, children] of Object.entries(parts)) {
     const [shown, fresh] = [document.getElementById(id), element("div", children)];
     // An unchanged part stays, so that the reader can select and copy a command.
     if (shown.innerHTML !== fresh.innerHTML) shown.replaceChildren(...fresh.childNodes);
   }
+  fit();
 }
 
 async function refresh() {
@@ -221,4 +263,5 @@ async function refresh() {
   else document.title = "No answer · Pulsar";
 }
 
+addEventListener("resize", fit);
 refresh();
