@@ -39,3 +39,6 @@ pub mod raft;
 pub mod shell;
 pub mod store;
 pub mod testing;
+
+#[cfg(test)]
+mod tests;

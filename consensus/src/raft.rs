@@ -651,6 +651,4 @@ impl slog::Drain for TracingDrain {
 }
 
 #[cfg(test)]
-mod encoding_tests;
-#[cfg(test)]
 mod tests;

@@ -191,6 +191,4 @@ impl BlockSource for AsOf {
 }
 
 #[cfg(test)]
-mod crash_tests;
-#[cfg(test)]
 pub(crate) mod tests;

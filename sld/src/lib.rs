@@ -22,3 +22,6 @@ pub use shell::{
     Claim, Forfeit, Grant, Heed, LockUse, Locks, LostLocks, Notices, Options, Promise, PulsarDisk, Recall, ReleaseError, Return,
     SavedLocks, Sld, Status, Witnesses,
 };
+
+#[cfg(test)]
+mod tests;

@@ -1,5 +1,7 @@
 //! Cores of several nodes joined by a perfect network: elections, crashes, slow disks, snapshots.
 
+mod encoding;
+
 use super::*;
 use cluster::config::Command;
 use std::collections::{BTreeMap, BTreeSet};

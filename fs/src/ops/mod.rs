@@ -4,7 +4,7 @@
 //! reads again (`Locks`, `Work`). Then it builds one transaction and commits it. If that wait lasts too long, it drops all tokens
 //! and takes the larger set in order. So operations neither starve nor deadlock.
 //!
-//! Names follow sixteen rules, which `crash_tests` checks. Comments cite a rule's number where the code follows the rule:
+//! Names follow sixteen rules, which `tests::crash` checks. Comments cite a rule's number where the code follows the rule:
 //!
 //! 1. The counter of sequence numbers lives in the entry block and is written with the entry.
 //! 2. LOOKUP judges all candidates of a name. A listing does so only for a name that has a flagged entry or several candidates.
@@ -475,11 +475,5 @@ pub(crate) async fn load_even_removed(source: Source<'_>, ino: Ino) -> Result<In
     }
 }
 
-#[cfg(test)]
-mod crash_tests;
-#[cfg(test)]
-pub(crate) mod exhaustive_tests;
-#[cfg(test)]
-mod removal_tests;
 #[cfg(test)]
 pub(crate) mod tests;

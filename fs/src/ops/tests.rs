@@ -1,3 +1,7 @@
+mod crash;
+pub(crate) mod exhaustive;
+mod removal;
+
 use super::*;
 use crate::store::inode::FileKind;
 use crate::testing::fixture::{CutOff, fixture};

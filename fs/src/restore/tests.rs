@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::ops::data::Allocate;
-use crate::ops::exhaustive_tests::{OPERATIONS, perform};
 use crate::ops::tests::ROOT;
+use crate::ops::tests::exhaustive::{OPERATIONS, perform};
 use crate::ops::{Flags, LOST_AND_FOUND};
 use crate::planted::{self, Bug};
 use crate::snapshot::tests::Scene;

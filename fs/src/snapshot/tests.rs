@@ -1,3 +1,5 @@
+mod crash;
+
 use super::*;
 use crate::Result;
 use crate::ops::data::{Allocate, At, Payload};

@@ -1,6 +1,6 @@
 //! The decoders of this crate, for [`cluster::testing::fuzz`].
 //!
-//! Excludes: damage that spans several blocks (`check::random_damage`).
+//! Excludes: damage that spans several blocks (`check::tests::random_damage`).
 
 use crate::acl::Acl;
 use crate::ops::xattr;

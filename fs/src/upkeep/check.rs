@@ -159,6 +159,4 @@ pub(crate) fn damage<T>(result: Result<T>) -> Result<Result<T>> {
 }
 
 #[cfg(test)]
-mod random_damage;
-#[cfg(test)]
 mod tests;

@@ -258,7 +258,7 @@ fn optimised_crates_depend_on_optimised_ones() {
 fn parts_of_fs_import_only_downwards() {
     const ORDER: [&str; 8] = ["charges", "error", "store", "ops", "upkeep", "snapshot", "quota", "transfer"];
     let mut problems = Vec::new();
-    for (name, text) in sources().filter(|(name, _)| !name.contains("test") && !name.contains("random_damage")) {
+    for (name, text) in sources().filter(|(name, _)| !name.contains("test")) {
         let Some(own) = ORDER.iter().position(|part| name.starts_with(&format!("fs/src/{part}"))) else { continue };
         let code = text.split("#[cfg(test)]\nmod ").next().unwrap_or_default();
         let above = ORDER[own + 1..].iter().filter(|part| code.contains(&format!("crate::{part}::")));

@@ -1,6 +1,7 @@
 //! Plants each issue once, and checks that it is found and that the collector removes the leftovers.
 
 mod damage;
+mod random_damage;
 
 use super::*;
 use crate::ops::data::{At, Payload};

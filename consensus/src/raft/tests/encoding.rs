@@ -1,7 +1,7 @@
 //! The encoding of the replicated state at each level.
 
-use super::{decode_machine, encode_machine};
 use crate::machine::Machine;
+use crate::raft::{decode_machine, encode_machine};
 use cluster::config::{Access, Applied, Drains, Level, Move, PoolCommand, Revisions, Standing, Tenancy, Term};
 use cluster::{Command, Config, DiskId, Epoch, FsId, MirrorId, NodeId};
 

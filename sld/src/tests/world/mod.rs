@@ -4,15 +4,15 @@
 
 pub(crate) mod fake;
 
+use crate::{
+    After, Content, Disk, Kind, Mode, ObjectId, Operation, Options, PulsarDisk, Sld, Tag, Upcalls, Use, Write, WriteClass,
+};
 use bytes::Bytes;
 use cluster::config::{Applied, Command, Level, MemberState};
 use cluster::testing::{FixedCluster, FixedGroup, SimNet, test_config};
 use cluster::{BLOCK_SIZE, BlockNo, Cluster, Config, FsId, Layer, NodeId};
 use fake::{FakeMirrors, FakeStore};
 use parking_lot::Mutex;
-use sld::{
-    After, Content, Disk, Kind, Mode, ObjectId, Operation, Options, PulsarDisk, Sld, Tag, Upcalls, Use, Write, WriteClass,
-};
 use std::sync::Arc;
 use std::time::Duration;
 

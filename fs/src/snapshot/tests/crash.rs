@@ -4,10 +4,10 @@
 //!
 //! `PULSAR_CRASH_LENGTH` sets the number of operations; the default is 1.
 
-use super::tests::Scene;
+use super::Scene;
 use crate::NewNode;
-use crate::ops::exhaustive_tests::{OPERATIONS, perform};
 use crate::ops::tests::ROOT;
+use crate::ops::tests::exhaustive::{OPERATIONS, perform};
 use crate::planted::{self, Bug};
 use crate::store::inode::Ino;
 use crate::testing::crash::Graph;

@@ -170,7 +170,7 @@ impl Store {
     fn apply_first(&mut self, key: (NodeId, u64, MirrorId)) {
         let Some((_, version, group)) = self.queues.get_mut(&key).and_then(VecDeque::pop_front) else { return };
         let singles = |w: mirror::BlockWrite| {
-            let blocks = sld::Extent { start: w.block, len: w.len }.blocks().zip(0..);
+            let blocks = crate::Extent { start: w.block, len: w.len }.blocks().zip(0..);
             blocks.map(move |(block, n)| mirror::BlockWrite { block, len: 1, tag: w.tag.nth(n), data: w.data.clone() })
         };
         for w in group.writes.into_iter().flat_map(singles) {

@@ -3,11 +3,11 @@
 //!
 //! The model runs random operations, flushes and acknowledgements. It checks all (or many) crash states after every step.
 
+use crate::blocks::writeback::{FlushId, Planted, Settled, Ticket, WriteBack};
+use crate::{After, Content, FlushTarget, ObjectId, Operation, Tag, Write, WriteClass, WriteId};
 use bytes::Bytes;
 use cluster::testing::Rng;
 use cluster::{BLOCK_SIZE, BlockNo, Instant, MirrorId, VecMap, VecSet};
-use sld::blocks::writeback::{FlushId, Planted, Settled, Ticket, WriteBack};
-use sld::{After, Content, FlushTarget, ObjectId, Operation, Tag, Write, WriteClass, WriteId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A write that was committed.

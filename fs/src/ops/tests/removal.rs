@@ -1,9 +1,9 @@
 //! Removing and replacing damaged inodes, freeing in the background, and retries after the node was cut off.
 
-use super::data::{Allocate, At, Payload, Seek, Terms};
-use super::tests::{ROOT, clock};
-use super::xattr::SetMode;
-use super::*;
+use super::{ROOT, clock};
+use crate::ops::data::{Allocate, At, Payload, Seek, Terms};
+use crate::ops::xattr::SetMode;
+use crate::ops::*;
 use crate::testing::crash::Graph;
 use crate::testing::fixture::{CutOff, Fixture, fixture};
 use crate::{NewNode, OpenFlags, RenameFlags, SetAttributes, SetTime};

@@ -1,17 +1,17 @@
 //! Stories: a node that is cut off and readmitted, limits, tokens and regions that change hands, shutdowns.
 
-use crate::world::fake::{FakeMirrors, FakeStore};
-use crate::world::{REGION, Told, World, change, create, inode, number, one, read, write};
+use crate::tests::world::fake::{FakeMirrors, FakeStore};
+use crate::tests::world::{REGION, Told, World, change, create, inode, number, one, read, write};
+use crate::{
+    After, Content, Disk, DiskError, FlushTarget, Mode, ObjectId, Operation, Options, PulsarDisk, Sld, Upcalls, Use, Write,
+    WriteClass,
+};
 use cluster::config::Command;
 use cluster::testing::{SimClock, SimNet, test_config};
 use cluster::{
     BlockNo, BoxFuture, Cluster, Config, Epoch, FsId, Incarnation, Instant, Layer, NodeId, ProposeError, Transport, View, watch,
 };
 use parking_lot::Mutex;
-use sld::{
-    After, Content, Disk, DiskError, FlushTarget, Mode, ObjectId, Operation, Options, PulsarDisk, Sld, Upcalls, Use, Write,
-    WriteClass,
-};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Waker};
@@ -154,7 +154,7 @@ async fn cut_off_nodes_drop_their_cache() {
     let _task = disk.acquire(&[(ObjectId::Task(1, 1), Mode::Shared)]).await.unwrap();
     // The lease has expired. Nothing is served, although everything is still there.
     *cluster.lease.lock() = false;
-    let report = disk.for_purpose(sld::Purpose::LastKnown).unwrap();
+    let report = disk.for_purpose(crate::Purpose::LastKnown).unwrap();
     let tokens = soon(report.acquire(&[(inode(a), Mode::Shared)])).await.unwrap();
     assert_eq!(number(&soon(report.read(inode(a), a)).await.unwrap()), 11, "only a report gets the old contents");
     assert_eq!(report.try_alloc(Use::Meta, None, 1), None);
@@ -482,7 +482,7 @@ async fn freed_inodes_keep_tokens_while_dirty() {
             revision: 0,
             is_of_service: false,
             tenanted: Vec::new(),
-            writes: vec![free(own, vec![]), free(data, vec![After::Write(sld::WriteId(0))])],
+            writes: vec![free(own, vec![]), free(data, vec![After::Write(crate::WriteId(0))])],
         })
         .unwrap();
         drop(tokens);
@@ -515,7 +515,7 @@ async fn freed_inodes_follow_their_entries() {
     let (dir, file) = (create(&disk, 1).await, create(&disk, 2).await);
     soon(disk.flush(&[FlushTarget::All])).await.unwrap();
     let _tokens = disk.acquire(&[(inode(dir), Mode::Exclusive), (inode(file), Mode::Exclusive)]).await.unwrap();
-    let free = Write { content: Content::Free, ..write(inode(file), file, 0, vec![After::Write(sld::WriteId(0))]) };
+    let free = Write { content: Content::Free, ..write(inode(file), file, 0, vec![After::Write(crate::WriteId(0))]) };
     disk.commit(Operation { writes: vec![write(inode(dir), dir, 3, vec![]), free], ..Operation::new() }).unwrap();
     soon(disk.flush(&[FlushTarget::Object(inode(dir))])).await.unwrap();
     assert!(!store.allocated().contains(&file));

@@ -1,4 +1,4 @@
-//! Tests of whole nodes of this layer. They are one program, because each further one would take a minute to build.
+//! Tests of whole nodes of this layer.
 
 mod absences;
 mod costs;

@@ -1,15 +1,15 @@
 //! A node is declared dead while it lives, and returns. It must keep exactly what no other node has used.
 
-use crate::sleep::File;
-use crate::world::{REGION, World, change, create, inode, one, read, write};
-use cluster::{BlockNo, BoxFuture, Epoch, Incarnation, Instant, Layer, MirrorId, NodeId};
-use parking_lot::Mutex;
-use sld::absence::{Used, UsedAfter};
-use sld::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
-use sld::{
+use crate::absence::{Used, UsedAfter};
+use crate::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
+use crate::tests::sleep::File;
+use crate::tests::world::{REGION, World, change, create, inode, one, read, write};
+use crate::{
     After, Content, Disk, DiskError, FlushTarget, Forfeit, Grant, Locks, Mode, ObjectId, Operation, Purpose, Return, Sld, Use,
     Witnesses, Write,
 };
+use cluster::{BlockNo, BoxFuture, Epoch, Incarnation, Instant, Layer, MirrorId, NodeId};
+use parking_lot::Mutex;
 use std::future::pending;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
@@ -230,7 +230,7 @@ async fn groups_in_flight_are_written_once() {
         }
         scene.depart().await;
         scene.world.store.silence(None);
-        let survived = scene.world.store.peek(file).map_or(0, |(data, _)| crate::world::number(&data));
+        let survived = scene.world.store.peek(file).map_or(0, |(data, _)| crate::tests::world::number(&data));
         let groups = scene.world.store.groups();
         assert_eq!(scene.come_back().await, report(1, 0, &[]));
         disk.flush(&[FlushTarget::All]).await.unwrap();

@@ -11,8 +11,8 @@
 //!
 //! `PULSAR_CRASH_STATES` sets the number of states to check. The default takes some seconds.
 
-use super::tests::{ROOT, clock, fresh};
-use super::*;
+use super::{ROOT, clock, fresh};
+use crate::ops::*;
 use crate::store::inode::FileKind;
 use crate::testing::crash::Graph;
 use crate::upkeep::gc::{GcOptions, GcReport};
@@ -326,7 +326,7 @@ impl Checker {
             let image = graph.image(base, &state);
             let crashed = MemoryDisk::from_image(&SIZES, image.clone());
             let context = || format!("{done:#?}\nstate {state:?} of {:#?}", graph.versions.len());
-            let fs = FileSystem::mount(Arc::new(crashed.clone()), super::tests::clock()).await.unwrap();
+            let fs = FileSystem::mount(Arc::new(crashed.clone()), super::clock()).await.unwrap();
             let shown = visible(&fs, &self.dirs, dir2, &context).await;
             assert!(
                 explained(&start, &done, dir2, &required, &shown),
@@ -457,7 +457,7 @@ async fn crashes_keep_directory_changes_legal() {
     random_sequences(3, 300).await;
 }
 
-/// Checks sequences that would leave illegal names if a rule of [`super`] were missing.
+/// Checks sequences that would leave illegal names if a rule of [`crate::ops`] were missing.
 #[tokio::test]
 async fn known_counterexamples_never_happen() {
     let (a, b, c) = ((0, 0), (0, 1), (1, 1));

@@ -6,12 +6,12 @@
 //! - The check finds no damage. One run of the collector leaves nothing to find, and changes no file.
 //! - A repair then changes nothing.
 //!
-//! `PULSAR_CRASH_LENGTH` sets the number of operations; the default is 2. `crash_tests` checks names and fsync more closely.
+//! `PULSAR_CRASH_LENGTH` sets the number of operations; the default is 2. `crash` checks names and fsync more closely.
 
-use super::data::{Allocate, At, Payload};
-use super::tests::{ROOT, fresh};
-use super::xattr::SetMode;
-use super::*;
+use super::{ROOT, fresh};
+use crate::ops::data::{Allocate, At, Payload};
+use crate::ops::xattr::SetMode;
+use crate::ops::*;
 use crate::testing::crash::Graph;
 use crate::upkeep::gc::GcOptions;
 use sld::testing::{Image, MemoryDisk};

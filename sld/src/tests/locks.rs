@@ -1,9 +1,9 @@
 //! Tests of cluster-wide byte-range locks on the simulated network.
 
+use crate::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
+use crate::{Locks, ObjectId};
 use cluster::testing::{FixedGroup, SimNet, test_config};
 use cluster::{Layer, NodeId};
-use sld::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
-use sld::{Locks, ObjectId};
 use std::future::{Future, pending};
 use std::sync::Arc;
 use std::time::Duration;

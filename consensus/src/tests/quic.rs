@@ -1,14 +1,14 @@
 //! Whole nodes over real sockets and files. They create a cluster, join it, lose a node, and get it back.
 
+use crate::shell::identity::JoinToken;
+use crate::shell::join::{JoinError, join};
+use crate::shell::launch::{Running, launch};
+use crate::shell::state::{init, open};
 use cluster::Timing;
 use cluster::config::Command;
 use cluster::node::{Cluster, Layer, View};
 use cluster::shell::transport::{ALPN_MEMBER, guest_config};
 use cluster::{NodeId, Transport};
-use consensus::shell::identity::JoinToken;
-use consensus::shell::join::{JoinError, join};
-use consensus::shell::launch::{Running, launch};
-use consensus::shell::state::{init, open};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;

@@ -2,6 +2,10 @@
 
 mod links;
 
+use crate::raft::bootstrap;
+use crate::raft::lost::OnDisks;
+use crate::shell::driver::{ClusterNode, Options, start};
+use crate::store::{Batch, MemoryStore, Store};
 use bytes::Bytes;
 use cluster::Timing;
 use cluster::config::{Applied, Command};
@@ -10,10 +14,6 @@ use cluster::testing::{Rng, SimClock, SimNet};
 use cluster::{
     Channel, Config, Epoch, Incarnation, Message, MirrorId, NodeId, Peer, PeerAddr, Receiver, Transport, VecMap, VecSet, watch,
 };
-use consensus::raft::bootstrap;
-use consensus::raft::lost::OnDisks;
-use consensus::shell::driver::{ClusterNode, Options, start};
-use consensus::store::{Batch, MemoryStore, Store};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,10 +29,10 @@ struct SlowStore {
 }
 
 impl Store for SlowStore {
-    fn load(&self) -> Result<consensus::store::Saved, consensus::store::StoreError> {
+    fn load(&self) -> Result<crate::store::Saved, crate::store::StoreError> {
         self.inner.load()
     }
-    fn save(&self, batch: Batch) -> cluster::BoxFuture<'_, Result<(), consensus::store::StoreError>> {
+    fn save(&self, batch: Batch) -> cluster::BoxFuture<'_, Result<(), crate::store::StoreError>> {
         Box::pin(async move {
             let wait = {
                 let mut rng = self.rng.lock();
@@ -51,10 +51,10 @@ struct FullStore {
 }
 
 impl Store for FullStore {
-    fn load(&self) -> Result<consensus::store::Saved, consensus::store::StoreError> {
+    fn load(&self) -> Result<crate::store::Saved, crate::store::StoreError> {
         self.inner.load()
     }
-    fn save(&self, batch: Batch) -> cluster::BoxFuture<'_, Result<(), consensus::store::StoreError>> {
+    fn save(&self, batch: Batch) -> cluster::BoxFuture<'_, Result<(), crate::store::StoreError>> {
         let mut full = self.full.clone();
         Box::pin(async move {
             let _ = full.wait_for(|full| !full).await;
@@ -405,7 +405,7 @@ async fn two_survivors_report_each_other() {
         (1..=3).for_each(|id| world.kill(id, true));
         for id in 1..=2 {
             let store = &world.stores[&id];
-            store.save(consensus::raft::refound::refound(&store.load().unwrap(), NodeId(id)).unwrap()).await.unwrap();
+            store.save(crate::raft::refound::refound(&store.load().unwrap(), NodeId(id)).unwrap()).await.unwrap();
             world.start(id);
         }
         if has_third {
@@ -811,13 +811,13 @@ async fn shutdown_leaks_nothing() {
 async fn a_failing_store_stops_the_node() {
     struct Failing(MemoryStore, Mutex<u32>);
     impl Store for Failing {
-        fn load(&self) -> Result<consensus::store::Saved, consensus::store::StoreError> {
+        fn load(&self) -> Result<crate::store::Saved, crate::store::StoreError> {
             self.0.load()
         }
-        fn save(&self, batch: Batch) -> cluster::BoxFuture<'_, Result<(), consensus::store::StoreError>> {
+        fn save(&self, batch: Batch) -> cluster::BoxFuture<'_, Result<(), crate::store::StoreError>> {
             let mut left = self.1.lock();
             if *left == 0 {
-                return Box::pin(async { Err(consensus::store::StoreError("the disk is gone".into())) });
+                return Box::pin(async { Err(crate::store::StoreError("the disk is gone".into())) });
             }
             *left -= 1;
             self.0.save(batch)

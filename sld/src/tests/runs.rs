@@ -1,10 +1,10 @@
 //! Tests of runs in the write-behind.
 
+use crate::blocks::writeback::WriteBack;
+use crate::{After, Content, FlushTarget, Kind, ObjectId, Operation, Tag, Write, WriteClass, WriteId, ZEROS};
 use cluster::testing::Rng;
 use cluster::{BLOCK_SIZE, BlockNo, Instant, MirrorId};
 use mirror::{REGION_BLOCKS, WriteGroup};
-use sld::blocks::writeback::WriteBack;
-use sld::{After, Content, FlushTarget, Kind, ObjectId, Operation, Tag, Write, WriteClass, WriteId, ZEROS};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 fn write(index: u32, len: u32, content: Content, birth: u32) -> Write {

@@ -1,10 +1,10 @@
 //! Promises, and mirrors that have gone back to the pool.
 
-use crate::world::{REGION, World, inode, number, one, write};
+use crate::calls::Cause;
+use crate::tests::world::{REGION, World, inode, number, one, write};
+use crate::{Disk, Extent, FlushTarget, Mode, Promise, Use};
 use cluster::config::{Applied, Command, PoolCommand};
 use cluster::{BlockNo, FsId, MirrorId, Revision, VecSet};
-use sld::calls::Cause;
-use sld::{Disk, Extent, FlushTarget, Mode, Promise, Use};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::time::Duration;
@@ -104,7 +104,7 @@ async fn early_data_does_not_await_space() {
     release_all(&world).await;
     let disk = world.disk(1);
     let near = disk.alloc(Use::Data, None, REGION).await.unwrap().start;
-    let sent = disk.send_early(near, sld::Tag::default(), vec![1; 256 << 10].into());
+    let sent = disk.send_early(near, crate::Tag::default(), vec![1; 256 << 10].into());
     assert!(timeout(Duration::from_secs(3), sent).await.expect("it waits for the pool").is_none());
     timeout(Duration::from_secs(1), world.disk(2).lock_out_early_data()).await.unwrap().unwrap();
 }
