@@ -1,6 +1,8 @@
 //! Whole nodes over the simulated network: elections, epochs, leases and restarts.
 
 mod links;
+mod lost_state;
+mod partitions;
 
 use crate::raft::bootstrap;
 use crate::raft::lost::OnDisks;
@@ -323,103 +325,6 @@ fn peer(id: u32) -> PeerAddr {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_without_raft_state_rejoin() {
-    let mut world = World::of(18, 3).await;
-    for id in 1..=3 {
-        world.kill(id, true);
-        world.forget(id).await;
-        world.start(id);
-        world.settled(3).await;
-        world.until("it votes again", |w| w.nodes.values().all(|node| node.quorums() == [(1..=3).map(NodeId).collect()])).await;
-    }
-}
-
-/// n1 is a witness with an old store. The second round meets a store from after the first loss.
-#[tokio::test(start_paused = true)]
-async fn the_disks_continue_once_all_answer() {
-    let mut world = World::of(19, 4).await;
-    for _ in 0..2 {
-        let backup = world.backup(1).await;
-        let before = world.keep_only_disks(&[2, 3, 4]).await;
-        world.stores.insert(1, backup);
-        (2..=4).for_each(|id| world.start(id));
-        assert_eq!(world.waits(2).await, Obstacle::Silent(vec!["n1".into()]));
-        world.start(1);
-        world.until("n1 follows", |w| w.view(1).unwrap().epoch() > before.epoch).await;
-        world.settled(4).await;
-        assert!(world.nodes.values().all(|node| node.view().borrow().config.disks == before.disks));
-        world.until("no node reports it", |w| w.nodes.values().all(|node| node.findings().lost_state.is_none())).await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn crashes_do_not_stop_a_new_log() {
-    for crash_ms in (0..2500).step_by(125) {
-        let mut world = World::of(crash_ms, 3).await;
-        let before = world.keep_only_disks(&[1, 2, 3]).await;
-        (1..=3).for_each(|id| world.start(id));
-        tokio::time::sleep(Duration::from_millis(crash_ms)).await;
-        let victims = if crash_ms % 250 == 0 { 1..=1 } else { 1..=3 };
-        victims.clone().for_each(|id| world.kill(id, true));
-        victims.for_each(|id| world.start(id));
-        world.settled(3).await;
-        assert!(world.nodes.values().all(|node| node.view().borrow().config.disks == before.disks));
-    }
-}
-
-/// The two witnesses elect a leader, whose configuration lacks what the disk has seen since.
-#[tokio::test(start_paused = true)]
-async fn old_stores_readmit_no_newer_disk() {
-    let mut world = World::of(20, 3).await;
-    let backups = [(2, Arc::new(MemoryStore::with(world.stores[&2].load().unwrap()))), (3, world.backup(3).await)];
-    for _ in 0..4 {
-        world.backup(1).await;
-    }
-    world.keep_only_disks(&[1]).await;
-    world.stores.extend(backups);
-    (1..=3).for_each(|id| world.start(id));
-    assert_eq!(world.waits(1).await, Obstacle::Stores(vec!["n2".into(), "n3".into()]));
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_restored_witness_reports_its_store() {
-    let mut world = World::of(21, 3).await;
-    let witness = (1..=3).find(|id| world.nodes[id].leader() != Some(NodeId(*id))).unwrap();
-    let backup = Arc::new(MemoryStore::with(world.stores[&witness].load().unwrap()));
-    world.kill(witness, true);
-    world.settled(2).await;
-    world.start(witness);
-    world.settled(3).await;
-    world.kill(witness, true);
-    world.settled(2).await;
-    world.stores.insert(witness, backup);
-    world.start(witness);
-    let obstacle = |w: &World| w.nodes[&witness].findings().lost_state.map(|lost| lost.obstacle);
-    world.until("it reports its store", |w| obstacle(w) == Some(Obstacle::OldLog)).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn two_survivors_report_each_other() {
-    for has_third in [false, true] {
-        let mut world = World::of(22, 3).await;
-        (1..=3).for_each(|id| world.kill(id, true));
-        for id in 1..=2 {
-            let store = &world.stores[&id];
-            store.save(crate::raft::refound::refound(&store.load().unwrap(), NodeId(id)).unwrap()).await.unwrap();
-            world.start(id);
-        }
-        if has_third {
-            world.start(3);
-        }
-        tokio::time::sleep(Duration::from_secs(15)).await;
-        assert_eq!([1, 2].map(|id| world.nodes[&id].findings().rival), [2, 1].map(|id| Some(NodeId(id))), "{}", world.dump());
-        world.kill(2, true);
-        tokio::time::sleep(Duration::from_secs(12)).await;
-        assert_eq!(world.nodes[&1].findings().rival, None);
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn one_node_forms_a_cluster() {
     let world = World::of(1, 1).await;
     let view = world.view(1).unwrap();
@@ -584,68 +489,6 @@ async fn the_configuration_survives_a_full_restart() {
     assert_eq!(world.view(3).unwrap().config.disks.len(), 1);
 }
 
-/// The node that is cut off loses its lease before the others declare it dead, and comes back by itself.
-async fn cut_and_heal(seed: u64, cut_leader: bool) {
-    let world = World::of(seed, 3).await;
-    let leader = world.leader().unwrap();
-    let alone = if cut_leader { leader } else { (1..=3).find(|n| *n != leader).unwrap() };
-    let others: Vec<u32> = (1..=3).filter(|n| *n != alone).collect();
-    let before = world.view(alone).unwrap();
-    world.net.isolate(NodeId(alone), (1..=3).map(NodeId));
-    let stuck = {
-        let node = Arc::clone(&world.nodes[&alone]);
-        tokio::spawn(async move { node.propose(Command::TokenAdd { hash: [1; 32], expires_unix: 1 }).await })
-    };
-    world
-        .until("the others go on", |w| {
-            let declared = others.iter().any(|n| !w.view(*n).unwrap().config.up().contains(&NodeId(alone)));
-            assert!(!declared || !w.nodes[&alone].lease_valid(), "declared dead while it holds a lease");
-            others.iter().all(|n| w.view(*n).unwrap().config.up().len() == 2)
-        })
-        .await;
-    let view = world.view(alone).unwrap();
-    assert_eq!((view.epoch(), view.member), (before.epoch(), true), "a minority agrees on nothing");
-    assert_eq!(stuck.await.unwrap(), Err(ProposeError::Unavailable));
-    assert!(!world.nodes[&alone].lease_valid());
-    let added = world.nodes[&others[0]].propose(Command::TokenAdd { hash: [2; 32], expires_unix: 1 }).await;
-    assert_eq!(added, Ok(Applied::Ok));
-    world.net.heal_all();
-    world.settled(3).await;
-    let after = world.view(alone).unwrap();
-    assert!(after.member);
-    let life = |v: &View| v.config.nodes[&NodeId(alone)].incarnation;
-    assert!(life(&after) > life(&before), "readmitted without a restart, as a new incarnation");
-    assert!(after.config.tokens.contains_key(&[2; 32]));
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_cut_off_node_rejoins() {
-    cut_and_heal(11, false).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_cut_off_leader_rejoins() {
-    cut_and_heal(12, true).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_leaders_minority_loses_its_leases() {
-    for seed in 30..36 {
-        let world = World::of(seed, 5).await;
-        tokio::time::sleep(Duration::from_millis(seed * 53)).await;
-        let leader = world.leader().unwrap();
-        let follower = (1..=5).find(|n| *n != leader).unwrap();
-        let others: Vec<u32> = (1..=5).filter(|n| *n != leader && *n != follower).collect();
-        for other in &others {
-            world.net.cut(NodeId(leader), NodeId(*other));
-            world.net.cut(NodeId(follower), NodeId(*other));
-        }
-        world.until("the majority continues", |w| others.iter().all(|n| w.view(*n).unwrap().config.up().len() == 3)).await;
-        world.net.heal_all();
-        world.settled(5).await;
-    }
-}
-
 impl World {
     /// Creates a cluster whose leader has led for a while. Returns it with its nodes, the leader first.
     async fn with_roles<const N: usize>(seed: u64) -> (World, [u32; N]) {
@@ -695,66 +538,6 @@ impl World {
         assert_eq!(lives(), before, "no other node was declared dead");
         back
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn one_of_two_parted_followers_leaves() {
-    let (world, [_, a, b]) = World::with_roles(40).await;
-    world.net.cut(NodeId(a), NodeId(b));
-    let first = world.loses_only(b).await;
-    world.net.cut_one_way(NodeId(b), NodeId(a));
-    let second = world.loses_only(b).await;
-    assert!(second > first + Duration::from_secs(2), "a path that breaks again must work for longer: {first:?}, {second:?}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_follower_parted_from_the_leader_leaves() {
-    let (world, [leader, a, _]) = World::with_roles(41).await;
-    world.net.cut_one_way(NodeId(leader), NodeId(a));
-    world.loses_only(a).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_node_with_the_only_copy_stays() {
-    let (world, [leader, a, b]) = World::with_roles(42).await;
-    world.store_only_on(b).await;
-    for other in [a, leader] {
-        world.net.cut(NodeId(other), NodeId(b));
-        world.loses_only(other).await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn one_node_leaves_instead_of_two() {
-    let (world, [leader, a, b, c, _]) = World::with_roles(43).await;
-    for odd in [a, leader] {
-        world.net.isolate(NodeId(odd), [b, c].map(NodeId));
-        world.loses_only(odd).await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_short_break_excludes_no_node() {
-    let (world, [leader, a, b]) = World::with_roles(44).await;
-    let epoch = world.view(leader).unwrap().epoch();
-    world.net.cut(NodeId(a), NodeId(b));
-    world.pass(Duration::from_millis(4500)).await;
-    world.net.heal_all();
-    world.pass(Duration::from_secs(10)).await;
-    world.settled(3).await;
-    assert_eq!(world.view(leader).unwrap().epoch(), epoch);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_restart_brings_no_excluded_node_back() {
-    let (mut world, [leader, a, b]) = World::with_roles(45).await;
-    world.net.cut(NodeId(a), NodeId(b));
-    world.pass(Duration::from_secs(10)).await;
-    let epoch = world.view(leader).unwrap().epoch();
-    world.kill(b, true);
-    world.start(b);
-    world.loses_only(b).await;
-    assert_eq!(world.view(leader).unwrap().epoch(), epoch.next(), "only its return begins an epoch");
 }
 
 #[tokio::test(start_paused = true)]
