@@ -4,6 +4,9 @@
 //! threads do the reads and others the writes, so that a flush never waits behind reads. This is the only type of the
 //! crate that uses threads and the operating system.
 //!
+//! These threads allocate no buffers. The allocator keeps pages for each thread and each size, and a sleeping thread never gives
+//! them back. That would cost some hundred MiB for each disk.
+//!
 //! Excludes: error handling (`patient`, `disk`).
 
 mod storage;
@@ -191,11 +194,20 @@ impl FileDevice {
         lane: usize,
         job: impl FnOnce(&File) -> io::Result<T> + Send + 'static,
     ) -> BoxFuture<'_, io::Result<T>> {
+        self.run_prepared(lane, || job)
+    }
+
+    /// Like `run`, for a job that needs buffers. The caller's task builds it once a thread is free, so waiting jobs have none.
+    fn run_prepared<T: Send + 'static, J: FnOnce(&File) -> io::Result<T> + Send + 'static>(
+        &self,
+        lane: usize,
+        prepare: impl FnOnce() -> J + Send + 'static,
+    ) -> BoxFuture<'_, io::Result<T>> {
         Box::pin(async move {
             let ended = || io::Error::other("the disk's threads have ended");
             let lane = self.lanes.as_ref().map(|lanes| &lanes[lane]).ok_or_else(ended)?;
             let place = Arc::clone(&lane.free).acquire_owned().await.map_err(|_| ended())?;
-            let (tx, rx) = oneshot::channel();
+            let (job, (tx, rx)) = (prepare(), oneshot::channel());
             let job: Job = Box::new(move |file| {
                 let done = job(file);
                 // Release the permit before the caller gets the result, and even if the caller has gone.
@@ -208,18 +220,28 @@ impl FileDevice {
         })
     }
 
-    /// Builds the job that performs a write.
-    fn writing(&self, at: u64, parts: Vec<Bytes>) -> impl FnOnce(&File) -> io::Result<()> + Send + use<> {
+    /// Performs a write, and then `after` on the same thread.
+    fn write_then(
+        &self,
+        at: u64,
+        parts: Vec<Bytes>,
+        after: impl FnOnce(&File) -> io::Result<()> + Send + 'static,
+    ) -> BoxFuture<'_, io::Result<()>> {
         let length: usize = parts.iter().map(Bytes::len).sum();
         let offset = self.check(at, (length / BLOCK_SIZE) as u64);
-        move |file| {
-            if !length.is_multiple_of(BLOCK_SIZE) {
-                return Err(io::Error::new(io::ErrorKind::InvalidInput, "not whole blocks"));
+        self.run_prepared(WRITE, move || {
+            let parts = aligned(&parts);
+            move |file: &File| {
+                if !length.is_multiple_of(BLOCK_SIZE) {
+                    return Err(io::Error::new(io::ErrorKind::InvalidInput, "not whole blocks"));
+                }
+                let running = meters::WRITE.begin();
+                meters::WRITE.moved(length);
+                write_parts(file, &parts, offset?)?;
+                drop((running, parts));
+                after(file)
             }
-            let _running = meters::WRITE.begin();
-            meters::WRITE.moved(length);
-            write_parts(file, &aligned(&parts), offset?)
-        }
+        })
     }
 
     /// Builds the job that performs a flush.
@@ -327,17 +349,19 @@ impl BlockDevice for FileDevice {
             Ok(offset) => offset,
             Err(e) => return Box::pin(std::future::ready(Err(e))),
         };
-        self.run(if count >= STREAM_BLOCKS { STREAM } else { READ }, move |file| {
-            let _running = meters::READ.begin();
-            meters::READ.moved(count * BLOCK_SIZE);
+        self.run_prepared(if count >= STREAM_BLOCKS { STREAM } else { READ }, move || {
             let mut buffer = Buffer::dirty(count * BLOCK_SIZE);
-            file.read_exact_at(&mut buffer, offset)?;
-            Ok(buffer.freeze())
+            move |file: &File| {
+                let _running = meters::READ.begin();
+                meters::READ.moved(count * BLOCK_SIZE);
+                file.read_exact_at(&mut buffer, offset)?;
+                Ok(buffer.freeze())
+            }
         })
     }
 
     fn write(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
-        self.run(WRITE, self.writing(at, parts))
+        self.write_then(at, parts, |_| Ok(()))
     }
 
     fn flush(&self) -> BoxFuture<'_, io::Result<()>> {
@@ -362,14 +386,51 @@ impl BlockDevice for FileDevice {
     }
 
     fn write_and_flush(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
-        let (write, flush) = (self.writing(at, parts), self.flushing());
-        self.run(WRITE, |file| write(file).and_then(|()| flush(file)))
+        self.write_then(at, parts, self.flushing())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::alloc::{GlobalAlloc, Layout, System};
+    use std::sync::atomic::AtomicUsize;
+
+    /// Counts the buffers that the threads of all devices allocate.
+    struct Counting(AtomicUsize);
+
+    #[global_allocator]
+    static BUFFERS: Counting = Counting(AtomicUsize::new(0));
+
+    // SAFETY: each call goes to the system's allocator unchanged.
+    unsafe impl GlobalAlloc for Counting {
+        unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+            // The name is small, so its allocation does not come here again.
+            if layout.size() > BLOCK_SIZE && nix::sys::prctl::get_name().is_ok_and(|name| name.to_bytes().starts_with(b"disk-")) {
+                self.0.fetch_add(1, Ordering::Relaxed);
+            }
+            // SAFETY: the caller has the same duties.
+            unsafe { System.alloc(layout) }
+        }
+
+        unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
+            // SAFETY: `alloc` got this memory from the system's allocator.
+            unsafe { System.dealloc(memory, layout) }
+        }
+    }
+
+    #[tokio::test]
+    async fn disk_threads_allocate_no_buffers() {
+        let dir = tempfile::tempdir().unwrap();
+        let device = FileDevice::create(dir.path().join("disk"), 4 << 20).unwrap();
+        for count in [1, 5, 30, 300] {
+            let unaligned = Bytes::from(vec![7; count * BLOCK_SIZE + 1]).slice(1..);
+            device.write(0, vec![unaligned.clone()]).await.unwrap();
+            device.write_and_flush(0, vec![unaligned.clone()]).await.unwrap();
+            assert_eq!(device.read(0, count).await.unwrap(), unaligned);
+        }
+        assert_eq!(BUFFERS.0.load(Ordering::Relaxed), 0);
+    }
 
     #[tokio::test]
     async fn a_device_refuses_access_beyond_its_end() {
