@@ -9,7 +9,7 @@ const SYSTEMD: &str = "/usr/lib/systemd/systemd";
 const POSTGRES: &str = "/usr/bin/pg_createcluster";
 const LIMIT: Duration = Duration::from_secs(400);
 
-fn script(name: &str, args: &[&str], needs: &[&str], limit: Duration) {
+pub(crate) fn script(name: &str, args: &[&str], needs: &[&str], limit: Duration) {
     if let Some(path) = needs.iter().find(|path| !Path::new(path).exists() && std::env::var_os("PULSAR_TEST_ALL").is_none()) {
         return println!("not run, {path} is not installed");
     }

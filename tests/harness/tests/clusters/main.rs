@@ -28,6 +28,7 @@ mod kubelet;
 mod leaving;
 mod long_systemd;
 mod losses;
+mod manual;
 mod mappings;
 mod mounting;
 mod names;

@@ -1,0 +1,55 @@
+#!/bin/bash
+# Runs the commands of README.md for the machines a, b and c as they stand, on three booted machines. They have no Kubernetes, so its
+# commands only get a check of their syntax. Usage: long_manual.sh PULSAR, as root in an empty directory
+. "$(dirname "$0")/machines.sh"
+. "$(dirname "$0")/examples.sh"
+NAMES=([1]=a b c)
+
+mount_more() {
+    mount -t cgroup2 none sys/fs/cgroup
+    ln -s /var/tmp/sdb dev/sdb
+}
+
+# The README forms the cluster itself.
+make_cluster() {
+    mkdir -p /run/netns
+    mount -t tmpfs none /run/netns
+    ip link add switch up type bridge
+    for node in 1 2 3; do
+        make_machine $node
+        echo "${NAMES[node]}" >"root$node/etc/hostname"
+        power_on $node
+        install_pulsar $node >/dev/null
+        on $node truncate -s 1G /var/tmp/sdb
+    done
+}
+
+run() {
+    [[ $1 != '$' && $2 != *kube* ]] || return $ELSEWHERE
+    on "$(tr abc 123 <<<"${1%#}")" bash -ec "${2//TOKEN/${token-}}" | tee printed || return
+    token=${token:-$(grep -oP 'pulsar join \K\S+' printed)}
+}
+
+all() {
+    follow README.md
+    on 1 sh -c 'echo hello >/mnt/hello'
+    for node in 2 3; do
+        grep '^pulsar:data ' "$SOURCE/docs/mounting.md" >"root$node/etc/fstab"
+        on $node sh -c 'systemctl daemon-reload; systemctl start mnt.mount; grep -x hello /mnt/hello'
+    done
+    soon on 1 pulsar status -x
+    shut_down
+}
+
+# The planned shutdown of docs/maintenance.md loses no write, even if the power then goes at once.
+shut_down() {
+    on 2 sh -c 'echo last >/mnt/last'
+    for node in 1 2 3; do on $node $(grep -o 'umount -a[^`]*' "$SOURCE/docs/maintenance.md"); done
+    echo 1 >"$group/cgroup.kill"
+    soon is_off .
+    for node in 1 2 3; do power_on $node; done
+    soon on 3 grep -x last /mnt/last
+    soon on 1 pulsar status -x
+}
+
+main "$@"

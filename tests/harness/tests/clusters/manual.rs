@@ -1,0 +1,25 @@
+//! The examples of the manual, as they stand in its pages. The tests need root and /dev/fuse.
+
+use crate::long_systemd::script;
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(300);
+
+/// Runs the sessions of the README and of `docs/getting-started.md`, and compares their output.
+#[test]
+#[ignore = "long: needs root and /dev/fuse"]
+fn first_examples_print_what_they_show() {
+    script("manual.sh", &["examples"], &[], LIMIT);
+}
+
+#[test]
+#[ignore = "long: starts the program 200 times"]
+fn commands_in_the_manual_exist() {
+    script("manual.sh", &["commands"], &[], LIMIT);
+}
+
+#[test]
+#[ignore = "long: needs systemd"]
+fn three_machines_follow_the_readme() {
+    script("long_manual.sh", &[], &["/usr/lib/systemd/systemd", "/usr/bin/pg_createcluster"], LIMIT);
+}
