@@ -12,7 +12,7 @@ use crate::report::answer::Answer;
 use crate::report::events::Kind;
 use crate::report::status::{SCHEMA_VERSION, node_name};
 use crate::report::tenancies::{TenancyList, TenancyOrder, TenancyStatus};
-use cluster::config::{Command, Config, Level, PoolCommand, Standing, Tenancy, TenancyCommand, Term};
+use cluster::config::{Access, Command, Config, Level, PoolCommand, Standing, Tenancy, TenancyCommand, Term};
 use cluster::{FsId, VecSet};
 use fs::Ino;
 use std::sync::Arc;
@@ -21,6 +21,8 @@ use std::time::Duration;
 
 /// The interval between two looks at the processes that have tenancies.
 const LOOK: Duration = Duration::from_secs(1);
+/// No inode names this project.
+const NO_PROJECT: u32 = u32::MAX;
 
 fn command(fs: FsId, command: TenancyCommand) -> Command {
     Command::Pool(PoolCommand::Tenancies(fs, command))
@@ -85,7 +87,12 @@ impl Node {
                 Some(dir)
             }
             // No node can have a tenancy yet, and an older one would not know the command.
-            TenancyOrder::Release { .. } if self.config().level < Level::TENANCIES => None,
+            TenancyOrder::Release { .. } | TenancyOrder::Announce { .. } if self.config().level < Level::TENANCIES => None,
+            TenancyOrder::Announce { user, pid } => {
+                let term = self.term_of(Some(pid)).await?;
+                let new = Tenancy { node, dir: 0, user, access: Access::Shared, standing: Standing::Held, term };
+                self.take_tenancy(id, NO_PROJECT, &new).await.map(|_| None)?
+            }
             TenancyOrder::Release { dir, user } => {
                 self.end_tenancies(id, TenancyCommand::Release(node, dir, user)).await?;
                 None

@@ -28,6 +28,8 @@ pub struct Tenancy {
     pub node: String,
     /// Whether that is this node.
     pub is_here: bool,
+    /// Whether that node is up.
+    pub is_up: bool,
     /// The text that the tenant has given.
     pub user: String,
     /// With whom it shares the directory.
@@ -141,6 +143,8 @@ pub trait Daemon: Send + Sync {
 
     /// Asks for a tenancy of a directory that has a quota. With `pid`, it also ends with that process.
     fn take(&self, fs: &str, dir: u64, user: &str, access: Access, pid: Option<u32>) -> Result<Grant>;
+    /// Takes a tenancy of no directory, which ends with this process.
+    fn announce(&self, fs: &str, user: &str) -> Result<()>;
     /// Lifts the fence of a user who has lost a tenancy, and has taken it again.
     fn lift(&self, fs: &str, dir: u64, user: &str) -> Result<()>;
     /// Ends the tenancies of a user on this node.

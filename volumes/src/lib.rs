@@ -29,7 +29,7 @@ pub use daemon::{Access, Blocked, Broken, Daemon, Grant, PartReport, Report, Sna
 pub use error::{Context, Error, Kind, Result};
 pub use names::{FS_NAME, Handle, Name};
 pub use serve::{Part, serve};
-pub use store::{Lead, Spec};
+pub use store::{Announcement, Lead, Spec};
 
 use parking_lot::Mutex;
 use std::collections::BTreeSet;

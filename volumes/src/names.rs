@@ -27,6 +27,13 @@ fn check(what: &str, text: &str, first: &str, others: &str) -> Result<String> {
     Err(Error::new(Kind::Invalid, format!("{shown:?} cannot be the name of a {what}: {rule}")))
 }
 
+/// 32 hexadecimal digits that stand for any text.
+pub(crate) fn digest(text: &[u8]) -> String {
+    // FNV-1a, because all versions must get the same number.
+    let step = |hash: u128, byte: &u8| (hash ^ u128::from(*byte)).wrapping_mul((1 << 88) + 0x13b);
+    format!("{:032x}", text.iter().fold(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d, step))
+}
+
 fn fs_name(text: &str) -> Result<String> {
     check("file system", text, "_", "._-")
 }

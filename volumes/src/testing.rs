@@ -100,6 +100,10 @@ impl Fake {
         Device::of(self.dir.path().metadata().unwrap().dev())
     }
 
+    fn tenancy(&self, dir: u64, user: &str, access: Access) -> Tenancy {
+        Tenancy { dir, node: self.node.clone(), is_here: true, is_up: true, user: user.into(), access, is_held: true }
+    }
+
     fn is_own(&self, tenancy: &Tenancy, user: &str) -> bool {
         tenancy.node == self.node && tenancy.user == user
     }
@@ -147,10 +151,13 @@ impl Daemon for Fake {
         };
         let in_the_way = Vec::from_iter(all.iter().filter(|other| other.is_held).filter(excludes).cloned());
         if in_the_way.is_empty() && !all.iter().any(|own| self.is_own(own, user)) {
-            let tenancy = Tenancy { dir, node: self.node.clone(), is_here: true, user: user.into(), access, is_held: true };
-            self.state().tenancies.push((fs.into(), tenancy, pid.is_some()));
+            self.state().tenancies.push((fs.into(), self.tenancy(dir, user, access), pid.is_some()));
         }
         Ok(Grant { in_the_way, is_fenced: all.iter().any(|own| own.is_here && !own.is_held) })
+    }
+
+    fn announce(&self, fs: &str, user: &str) -> Result<()> {
+        self.ask().map(|mut state| state.tenancies.push((fs.into(), self.tenancy(0, user, Access::Shared), true)))
     }
 
     fn lift(&self, _: &str, _: u64, user: &str) -> Result<()> {

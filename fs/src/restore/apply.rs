@@ -380,7 +380,9 @@ impl FileSystem {
             let (dirs, linked, spared, returned, result) = Default::default();
             let (fs, then) = (self.for_restore(), self.as_of(&plan.snapshot));
             let mut restorer = Restorer { fs, then, plan, dirs, places, linked, spared, returned, result };
-            let ended = Box::pin(restorer.run(goes_on, progress)).await.and(restorer.drop_copies().await);
+            // The other nodes have not waited for the restore of a node that was declared dead.
+            let goes_on = || goes_on() && self.disk().life() == life;
+            let ended = Box::pin(restorer.run(&goes_on, progress)).await.and(restorer.drop_copies().await);
             // A snapshot between an inode's removal and its revival shows the inode. A count on that snapshot charges it twice.
             if self.has_quotas() && (before.counting().is_some() || self.disk().snapshots().made != before.made) {
                 self.call_for_count().await?;

@@ -37,6 +37,13 @@ pub enum TenancyOrder {
     },
     /// Report those of all nodes.
     List,
+    /// Take one of no directory. It keeps nobody out and has no fence, but each later tenant sees it. Its inode number is 0.
+    Announce {
+        /// The text for those tenants.
+        user: String,
+        /// The process with which it ends.
+        pid: u32,
+    },
 }
 
 /// One node's right to use a directory, for one user.

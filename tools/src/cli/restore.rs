@@ -261,18 +261,20 @@ pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
     if dry_run {
         return print(&site.diff((None, Some(snapshot)))?, as_json);
     }
-    let (path, is_replica) = (show_path(&path.0), super::role::is_replica(&site.client, &site.fs)?);
+    let (inner, path, is_replica) =
+        (Path::new(OsStr::from_bytes(&path.0)), show_path(&path.0), super::role::is_replica(&site.client, &site.fs)?);
     if is_replica && !site.is_root() {
         bail!("{} is a replica, so only a restore of all files can change it; copy the files out of .snapshots", site.fs);
     }
-    if !yes {
-        super::volume::require_no_tenant(place, &site.fs, &path)?;
-    }
+    super::volume::require_no_tenant(place, &site.fs, &path, yes)?;
     if site.is_root() && !yes {
         site.confirm_whole(&snapshot, !no_save)?;
     } else if no_save && !yes && std::io::stdin().is_terminal() {
         confirm(&format!("No snapshot keeps the present of {path}, so all its changes since {snapshot} are lost."))?;
     }
+    let _announcement = super::volume::announce_restore(place, &site.fs, inner);
+    // A tenant may have come since the first look.
+    super::volume::require_no_tenant(place, &site.fs, &path, yes)?;
     let mount = mounts.iter().find(|mount| !mount.has("ro"));
     let dir = mount.map(|mount| mount.dir.join(OsStr::from_bytes(&site.scope.dir.0)));
     if is_replica {

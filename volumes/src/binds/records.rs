@@ -6,6 +6,7 @@
 
 use super::Bind;
 use crate::dir::if_there;
+use crate::names::digest;
 use crate::{Context, Error, Kind, Result, Volumes};
 use linux::Device;
 use linux::mounts::Mounted;
@@ -41,9 +42,7 @@ impl Client {
 
     /// The name of a record, which is also the user of its tenancy. The client's own key can be any text, of any length.
     pub(crate) fn user(self, key: &[u8]) -> String {
-        // FNV-1a, because all versions must get the same number.
-        let step = |hash: u128, byte: &u8| (hash ^ u128::from(*byte)).wrapping_mul((1 << 88) + 0x13b);
-        format!("{}-{:032x}", self.name(), key.iter().fold(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d, step))
+        format!("{}-{}", self.name(), digest(key))
     }
 
     /// The client of a tenancy's user.

@@ -7,12 +7,16 @@
 //! - One rename makes a volume appear, after all its files are durable. One rename makes it vanish. Only a file system
 //!   without space for that rename shows a volume while its files go.
 //! - A removal or a restore has the only tenancy of its volume.
+//! - No volume gets a tenant, appears or vanishes while the restore of a directory above it runs.
 
 mod copy;
 pub(crate) mod regroup;
+mod restores;
 #[cfg(test)]
 mod tests;
 mod trash;
+
+pub use restores::Announcement;
 
 use crate::dir::{Dir, if_there, is_errno, new_id, try_lock};
 use crate::error::if_found;
@@ -34,6 +38,8 @@ const SPEC: &str = "volume.json";
 /// The file of an unfinished clone that names the file system with its snapshot.
 const SOURCE: &str = "source";
 const NEW: &str = ".new-";
+/// How the users of removals and restores begin.
+const COMMAND: &str = "command/";
 /// The settings with this prefix name the other file systems that have volumes.
 const FS_KEY: &str = "filesystem.";
 /// A smaller volume would have space for hardly any file.
@@ -93,7 +99,7 @@ fn snapshot_of(id: &str) -> String {
 
 /// How the users of [`Volumes::alone`] begin in this process.
 pub(crate) fn own_prefix() -> String {
-    format!("command/{}/", std::process::id())
+    format!("{COMMAND}{}/", std::process::id())
 }
 
 fn too_deep() -> io::Error {
@@ -249,6 +255,7 @@ impl Volumes {
         let top = self.make_top(name.fs())?;
         let mut is_new = false;
         if if_found(self.spec(name))?.is_none() {
+            self.require_no_restore(name.fs(), &name.data())?;
             let size_bytes = spec.size_bytes.or(from.map(|from| self.size(from)).transpose()?.flatten());
             let spec = Spec { size_bytes: size_bytes.map(|size| size.max(SIZE_MIN)), ..spec.clone() };
             let id = new_id().context(what)?;
@@ -291,6 +298,9 @@ impl Volumes {
             }
         }
         home.sync().context(what)?;
+        // A restore removes the files that its snapshot lacks, and this description among them.
+        self.require_no_restore(name.fs(), &name.data())?;
+        home.point_to(SPEC.as_ref()).context(|| format!("a restore has undone the creation of the volume {name}"))?;
         match top.rename(&new, top, name.name()) {
             Ok(()) => Ok(true),
             // Another node was faster.
@@ -344,6 +354,7 @@ impl Volumes {
         if !grant.in_the_way.is_empty() {
             return Err(in_use(handle, &grant.in_the_way));
         }
+        self.require_no_restore(fs, &handle.path())?;
         // Another node may have removed the volume just before.
         if self.open(handle)?.dir.ino().context(what)? != dir {
             return Err(Error::new(Kind::Busy, format!("another node has just replaced the volume {handle}; try again")));
@@ -380,7 +391,9 @@ impl Volumes {
         let has_spec = top.open(format!("{}/{SPEC}", name.name()), OFlags::PATH).is_ok();
         match top.enter(format!("{}/{DATA}", name.name())) {
             // Nobody can bind such a volume.
-            Err(error) if has_spec && is_no_directory(&error) => discard()?,
+            Err(error) if has_spec && is_no_directory(&error) => {
+                self.require_no_restore(name.fs(), &name.data()).and_then(|()| discard())?
+            }
             _ => _ = if_found(self.alone(name, &mut discard))?,
         }
         // A removal in place leaves the empty directory.

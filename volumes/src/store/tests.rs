@@ -285,3 +285,40 @@ fn other_file_systems_are_remembered() {
     assert_eq!(volumes.filesystems().unwrap(), [FS_NAME, "fast"]);
     assert_eq!((volumes.list("fast").unwrap(), volumes.list(FS_NAME).unwrap()), (vec![(name("fast:db"), sized())], vec![]));
 }
+
+#[test]
+fn a_restore_keeps_removals_and_tenants_out() {
+    let fake = Fake::new();
+    let (one, two) = (fake.node("n1"), fake.node("n2"));
+    let data = ["db", "db2"].map(|name| filled(&one, name));
+    let is_busy = |text| {
+        let lent = two.lend(&handle(text), "docker-1", Duration::MAX).map(drop);
+        two.daemon.release(FS_NAME, "docker-1").unwrap();
+        lent.is_err_and(|error| error.kind == Kind::Busy)
+    };
+    for (path, expected) in [("/", [true, true]), ("/volumes", [true, true]), ("/volumes/db", [true, false]), ("/a", [false; 2])]
+    {
+        let _restore = one.announce_restore(FS_NAME, Path::new(path)).unwrap();
+        assert_eq!(["db", "db2"].map(is_busy), expected, "{path}");
+    }
+    let _restore = one.announce_restore(FS_NAME, Path::new("")).unwrap();
+    assert_eq!(two.remove(&name("db")).unwrap_err().kind, Kind::Busy);
+    assert_eq!(two.create(&name("new"), &sized(), None).unwrap_err().kind, Kind::Busy);
+    assert!(data[0].join("dir/file").exists() && fake.state().tenancies.len() == 1);
+    fake.state().tenancies[0].1.is_up = false;
+    two.remove(&name("db")).unwrap();
+}
+
+#[test]
+fn no_clone_outlasts_a_restore() {
+    let fake = Fake::new();
+    let volumes = fake.node("n1");
+    filled(&volumes, "old");
+    let top = fake.dir(FS_NAME).join(TOP);
+    let restore = move || {
+        let new = fs::read_dir(top).unwrap().flatten().find(|entry| entry.file_name() != "old").unwrap();
+        fs::remove_file(new.path().join(SPEC)).unwrap();
+    };
+    meet_after(16, restore, || assert!(volumes.create(&name("new"), &sized(), Some(&handle("old"))).is_err()));
+    assert_eq!(remains(&fake), ["old"]);
+}

@@ -6,7 +6,8 @@
 use super::{DATA, NEW, SOURCE, SPEC, snapshot_of};
 use crate::dir::{Dir, if_there, is_errno, new_id, try_lock};
 use crate::error::if_found;
-use crate::{Context, Result, Volumes, clock};
+use crate::names::TOP;
+use crate::{Context, Error, Kind, Result, Volumes, clock};
 use rustix::fs::{AtFlags, IFlags, OFlags, ioctl_getflags, ioctl_setflags};
 use rustix::io::Errno;
 use std::ffi::OsStr;
@@ -113,6 +114,11 @@ impl Volumes {
     pub fn tidy(&self, fs: &str) -> Result<()> {
         let what = || format!("cannot free the space of the removed volumes of {fs}");
         let Some(top) = if_found(self.top(fs))? else { return Ok(()) };
+        // The restore has emptied the trash before it began, and may now bring that of its snapshot back.
+        match self.require_no_restore(fs, TOP.as_ref()) {
+            Err(Error { kind: Kind::Busy, .. }) => return Ok(()),
+            other => other?,
+        }
         // On a full file system this fails until the trash is empty.
         let discarded = self.discard_abandoned(&top);
         while !ids(&top, TRASH).context(what)?.is_empty() {

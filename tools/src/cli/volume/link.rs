@@ -42,13 +42,13 @@ fn strange(answer: &Answer) -> Error {
     Error::new(Kind::Failed, unexpected(answer).message)
 }
 
-fn tenancy(TenancyStatus { dir, node, is_here, user, access, standing, .. }: TenancyStatus) -> Tenancy {
+fn tenancy(TenancyStatus { dir, node, is_here, is_up, user, access, standing }: TenancyStatus) -> Tenancy {
     let access = match access {
         tenancies::Access::Shared => Access::Shared,
         tenancies::Access::Exclusive => Access::Exclusive,
         tenancies::Access::Sole => Access::Sole,
     };
-    Tenancy { dir, node, is_here, user, access, is_held: standing == Standing::Held }
+    Tenancy { dir, node, is_here, is_up, user, access, is_held: standing == Standing::Held }
 }
 
 impl Link {
@@ -192,6 +192,10 @@ impl Daemon for Link {
         };
         let list = self.tenancy_order(fs, TenancyOrder::Take { dir, user: user.into(), access, pid })?;
         Ok(Grant { in_the_way: list.in_the_way.into_iter().map(tenancy).collect(), is_fenced: list.is_fenced })
+    }
+
+    fn announce(&self, fs: &str, user: &str) -> Result<()> {
+        self.tenancy_order(fs, TenancyOrder::Announce { user: user.into(), pid: std::process::id() }).map(drop)
     }
 
     fn lift(&self, fs: &str, dir: u64, user: &str) -> Result<()> {

@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
 use std::path::Path;
 use std::sync::Arc;
-use volumes::{Access, Error, Handle, Kind, Name, Site, Spec, Tenancy, Usage, Volumes};
+use volumes::{Access, Announcement, Error, Handle, Kind, Name, Site, Spec, Tenancy, Usage, Volumes};
 
 /// The place at which Docker looks for the plugin `pulsar`.
 const DOCKER_SOCKET: &str = "/run/docker/plugins/pulsar.sock";
@@ -373,27 +373,38 @@ fn tenants(path: &str, usage: &[Usage], tenancies: &[Tenancy]) -> Vec<String> {
     usage.iter().filter(|usage| Path::new(&usage.path).starts_with(path)).filter_map(describe).collect()
 }
 
-/// Fails if the restore of a path would return a whole volume that is in use.
-pub(super) fn require_no_tenant(place: &Place, fs: &str, path: &str) -> Outcome<()> {
+/// Fails if the restore of a path would return a whole volume that is in use. With `is_forced`, only other commands count.
+pub(super) fn require_no_tenant(place: &Place, fs: &str, path: &str, is_forced: bool) -> Outcome<()> {
     // A daemon of an older version has no tenancies.
-    let Some((daemon, tenancies)) =
-        open(place).ok().and_then(|own| Some((own.daemon.clone(), own.daemon.tenancies(fs).ok().filter(|all| !all.is_empty())?)))
+    let Some((daemon, mut tenancies)) =
+        open(place).ok().and_then(|own| Some((own.daemon.clone(), own.daemon.tenancies(fs).ok()?)))
     else {
         return Ok(());
     };
+    tenancies.retain(|own| own.dir != 0 && (!is_forced || own.is_of_other_command()));
+    if tenancies.is_empty() {
+        return Ok(());
+    }
     let mut tenants = tenants(path, &daemon.usage(fs, None).map_err(failure)?, &tenancies);
     if tenants.len() > TENANTS_SHOWN {
         let more = tenants.split_off(TENANTS_SHOWN).len();
         tenants.push(format!("and {more} more"));
     }
-    if !tenants.is_empty() {
-        bail!(
-            "the restore would change the files of volumes that are in use: {}. \
-             Stop their containers, restore another volume with 'pulsar volume restore', or add --yes",
-            tenants.join("; ")
-        );
+    match tenants.join("; ") {
+        tenants if tenants.is_empty() => Ok(()),
+        tenants if is_forced => bail!("another command removes or restores volumes: {tenants}. Try again when it has ended"),
+        tenants => bail!(
+            "the restore would change the files of volumes that are in use: {tenants}. \
+             Stop their containers, restore another volume with 'pulsar volume restore', or add --yes"
+        ),
     }
-    Ok(())
+}
+
+/// Keeps new tenants and removals away from a path during its restore. A restore must work even if this fails.
+pub(super) fn announce_restore(place: &Place, fs: &str, path: &Path) -> Option<Announcement> {
+    let volumes = open(place).ok().filter(|volumes| volumes.daemon.tenancies(fs).is_ok())?;
+    let warn = |error: &Error| eprintln!("warning: start and remove no volume during the restore: {error}");
+    volumes.announce_restore(fs, path).inspect_err(warn).ok()
 }
 
 #[cfg(test)]
@@ -422,6 +433,7 @@ mod tests {
             dir,
             node: node.into(),
             is_here: false,
+            is_up: true,
             user: String::new(),
             access: Access::Shared,
             is_held,
