@@ -84,6 +84,10 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     if args.name.contains(":/") && !args.name.starts_with('/') {
         return mount_directory(place, args, options);
     }
+    // The name of a snapshot can have a colon too.
+    if let Some((fs, path)) = args.name.split_once(':').filter(|(fs, _)| !fs.contains(['/', '@'])) {
+        bail!("no file system can have the name {:?}; to mount one directory, write a slash: {fs}:/{path}", args.name);
+    }
     let is_there = || in_namespace(namespace, || mounted_at(&mount_point(&args.dir)?));
     if is_for_all() && is_there()?.is_some_and(|there| there.name() == args.name) {
         return Ok(());

@@ -98,6 +98,18 @@ impl Record {
 }
 
 impl Volumes {
+    /// Refuses a writable bind of a path in an exclusive volume. It would lack the volume's tenancy, so two nodes could write.
+    fn refuse_bypass(&self, bind: &Bind) -> Result<()> {
+        let (handle, is_writable) = (&bind.handle, !bind.flags()?.is_read_only());
+        let Some(name) = is_writable.then(|| self.exclusive_around(handle)).transpose()?.flatten() else { return Ok(()) };
+        let why =
+            format!("{handle} belongs to the exclusive volume {name}, and a mount by its path would keep no other node out");
+        Err(Error::new(
+            Kind::Invalid,
+            format!("{why}; mount it with the option 'ro', or give the volume to a container by its name"),
+        ))
+    }
+
     /// Notes a record, and takes its tenancy.
     fn admit(&self, record: &Record, opened: &Opened) -> Result<()> {
         let Bind { handle, access, .. } = &record.bind;
@@ -136,6 +148,7 @@ impl Volumes {
             None => {}
         }
         let opened = self.open(handle)?;
+        self.refuse_bypass(bind)?;
         let record = Record::new(Client::Kubernetes, &user, Bind { target, ..bind.clone() }, &opened)?;
         let bound = self.admit(&record, &opened).and_then(|()| {
             if let Some(group) = bind.group.filter(|_| opened.spec.is_some() && !flags.is_read_only()) {
@@ -186,6 +199,7 @@ impl Volumes {
     pub fn mount_directory(&self, handle: &Handle, target: &Path, options: Vec<String>) -> Result<bool> {
         let ((target, user), opened) = (place(Client::Mount, target)?, self.open(handle)?);
         let bind = Bind { options, restarts: false, ..Bind::new(handle.clone(), target) };
+        self.refuse_bypass(&bind)?;
         let record = Record::new(Client::Mount, &user, bind, &opened)?;
         let there = Vec::from_iter(mounts::on(&table()?, &record.bind.target).cloned());
         if there.iter().any(|there| there.device == record.device() && there.root == record.root) {
@@ -207,6 +221,7 @@ impl Volumes {
         let is_mounted = |record: &Record| mounts::on(&table, &target).any(|there| there.root == record.root);
         let Some(mut record) = self.record(&user)?.filter(is_mounted) else { return Ok(false) };
         record.bind.options = options;
+        self.refuse_bypass(&record.bind)?;
         record.bind.flags()?.change(&target).context(|| format!("cannot remount {target:?}"))?;
         self.note(&record).map(|()| true)
     }

@@ -26,6 +26,8 @@ mod testing;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use objects::is_for_one_node;
+
 use crate::{Bind, Context, Error, Kind, Part, Result, Volumes};
 use api::Api;
 use parking_lot::Mutex;

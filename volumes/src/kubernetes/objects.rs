@@ -102,6 +102,11 @@ pub(super) struct Claimed {
     pub(super) is_pending: bool,
 }
 
+/// Whether a volume's claim has asked for ReadWriteOnce or ReadWriteOncePod.
+pub(crate) fn is_for_one_node(spec: &Spec) -> bool {
+    Claimed::of(spec).is_some_and(|claimed| claimed.modes.iter().any(|mode| mode.starts_with("ReadWriteOnce")))
+}
+
 impl Claimed {
     pub(super) fn of(spec: &Spec) -> Option<Claimed> {
         serde_json::from_value(spec.kubernetes.clone()?).ok()

@@ -205,6 +205,20 @@ impl Volumes {
         read_spec(&if_found(self.root(name.fs()))?.ok_or_else(|| missing(&handle))?.1, &handle)
     }
 
+    /// The volume in which a directory lies, if only one node may write to that volume.
+    pub(crate) fn exclusive_around(&self, handle: &Handle) -> Result<Option<Name>> {
+        let Handle::Directory { fs, snapshot: None, path } = handle else { return Ok(None) };
+        let name = path.strip_prefix(TOP).ok().and_then(|below| Name::new(fs, below.iter().next()?.to_str()?).ok());
+        let Some(name) = name else { return Ok(None) };
+        let spec: Spec = match self.root(fs)?.1.read(name.data().with_file_name(SPEC)) {
+            Err(error) if is_no_directory(&error) => return Ok(None),
+            bytes => {
+                serde_json::from_slice(&bytes.context(|| format!("cannot read {SPEC} of the volume {name}"))?).unwrap_or_default()
+            }
+        };
+        Ok((spec.is_exclusive || crate::kubernetes::is_for_one_node(&spec)).then_some(name))
+    }
+
     /// The limit of a handle. The quota decides, because `pulsar quota set` changes no description.
     pub fn size(&self, handle: &Handle) -> Result<Option<u64>> {
         let Opened { dir, spec, .. } = self.open(handle)?;

@@ -322,3 +322,23 @@ fn no_clone_outlasts_a_restore() {
     meet_after(16, restore, || assert!(volumes.create(&name("new"), &sized(), Some(&handle("old"))).is_err()));
     assert_eq!(remains(&fake), ["old"]);
 }
+
+#[test]
+fn no_path_bypasses_an_exclusive_volume() {
+    let fake = Fake::new();
+    let volumes = fake.node("n1");
+    let claimed = |mode: &str| Spec { kubernetes: Some(serde_json::json!({ "modes": [mode] })), ..sized() };
+    let specs = [Spec { is_exclusive: true, ..sized() }, claimed("ReadWriteOncePod"), claimed("ReadWriteMany"), sized()];
+    // No mount succeeds there, so the test needs no root.
+    let target = fake.dir(FS_NAME).join("absent");
+    for (number, spec) in specs.iter().enumerate() {
+        volumes.create(&name(&format!("v{number}")), spec, None).unwrap();
+        fs::create_dir(volumes.path(&handle(&format!("v{number}"))).unwrap().join("dir")).unwrap();
+        let is_refused = |below: &str, option: &str| {
+            let handle = handle(&format!("{FS_NAME}:/volumes/v{number}{below}"));
+            volumes.mount_directory(&handle, &target, vec![option.into()]).unwrap_err().message.contains("exclusive volume")
+        };
+        assert_eq!(["", "/data", "/data/dir"].map(|below| is_refused(below, "rw")), [number < 2; 3]);
+        assert!(!is_refused("/data", "ro"));
+    }
+}
