@@ -290,7 +290,8 @@ impl Volumes {
         let home = top.make(&new).context(what)?;
         // The lock tells `tidy` that this process still works.
         let file = home.create(SPEC).context(what)?;
-        try_lock(&file).and_then(|_| spec.write(&file)).context(what)?;
+        let lock = || try_lock(&file)?.then_some(()).ok_or_else(|| io::Error::other("another process has removed its files"));
+        lock().and_then(|()| spec.write(&file)).context(what)?;
         let data = home.make(DATA).context(what)?;
         // A container may run as any user. The directories above keep the users of the machine out.
         rustix::fs::fchmod(&data, Mode::from_raw_mode(0o777)).context(what)?;
@@ -315,6 +316,7 @@ impl Volumes {
         // A restore removes the files that its snapshot lacks, and this description among them.
         self.require_no_restore(name.fs(), &name.data())?;
         home.point_to(SPEC.as_ref()).context(|| format!("a restore has undone the creation of the volume {name}"))?;
+        lock().context(what)?;
         match top.rename(&new, top, name.name()) {
             Ok(()) => Ok(true),
             // Another node was faster.

@@ -251,8 +251,21 @@ fn a_full_file_system_empties_its_trash() {
     let (top, new) = (volumes.top(FS_NAME).unwrap(), format!("{NEW}{}", new_id().unwrap()));
     sized().write(&top.make(&new).and_then(|home| home.create(SPEC)).unwrap()).unwrap();
     IS_FULL.set(true);
-    assert!(volumes.tidy(FS_NAME).is_err());
-    assert!(top.names().unwrap().all(|name| !name.unwrap().to_string_lossy().starts_with(".trash")));
+    assert!(remains(&fake).is_empty());
+}
+
+#[test]
+fn a_crashed_clone_leaves_without_space() {
+    for (steps, tidy_steps) in (0..40).flat_map(|steps| [3, 6, 9].map(|tidy_steps| (steps, tidy_steps))) {
+        let fake = Fake::new();
+        let volumes = fake.node("n1");
+        filled(&volumes, "old");
+        IS_FULL.set(true);
+        crash_after(steps, || assert!(volumes.create(&name("new"), &sized(), Some(&handle("old"))).is_err()));
+        crash_after(tidy_steps, || volumes.tidy_unfinished(FS_NAME).unwrap());
+        assert_eq!(remains(&fake), ["old"], "steps {steps} and {tidy_steps}");
+        IS_FULL.set(false);
+    }
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Frees the space of removed volumes, and of those that a crash has left unfinished.
 //!
-//! Invariant: only a directory named `.trash-ID` is emptied, except by its builder or its only tenant. A builder whose directory has
-//! got that name fails at its own rename.
+//! Invariant: only a directory named `.trash-ID` is emptied, except under its builder's lock or by its only tenant. A builder fails at
+//! its own rename if its directory has got that name, or if it has lost its lock.
 
 use super::{DATA, NEW, SOURCE, SPEC, snapshot_of};
 use crate::dir::{Dir, if_there, is_errno, new_id, try_lock};
@@ -36,13 +36,19 @@ fn ids(top: &Dir, prefix: &str) -> io::Result<Vec<String>> {
     Ok(ids)
 }
 
-fn is_abandoned(home: &Dir) -> io::Result<bool> {
+/// An unfinished volume whose builder has ended.
+struct Abandoned {
+    /// The builder's lock, if it has come that far.
+    lock: Option<File>,
+}
+
+fn abandoned(home: &Dir) -> io::Result<Option<Abandoned>> {
     let is_old = clock::unix_seconds().abs_diff(home.metadata()?.mtime().unsigned_abs()) > LOCK_S_MAX;
-    match if_there(home.open(SPEC, OFlags::NONBLOCK))? {
+    Ok(match if_there(home.open(SPEC, OFlags::NONBLOCK))? {
         // The builder locks before it writes.
-        Some(file) if is_old || file.metadata()?.len() > 0 => try_lock(&file),
-        _ => Ok(is_old),
-    }
+        Some(file) if is_old || file.metadata()?.len() > 0 => try_lock(&file)?.then_some(Abandoned { lock: Some(file) }),
+        _ => is_old.then_some(Abandoned { lock: None }),
+    })
 }
 
 /// Undoes `chattr +i` and `chattr +a`.
@@ -94,10 +100,10 @@ fn remove(dir: &Dir, name: &OsStr, shelter: Option<&Dir>, depth: usize, check: &
 
 /// Removes a volume without a rename. Its description goes last, so that the caller can repeat this.
 pub(super) fn remove_in_place(top: &Dir, name: &str) -> io::Result<()> {
-    let home = top.enter(name)?;
-    remove(&home, DATA.as_ref(), None, 1, &|| Ok(()))?;
+    let (home, check) = (top.enter(name)?, || top.point_to(name.as_ref()).map(drop));
+    remove(&home, DATA.as_ref(), None, 1, &check)?;
     for entry in Vec::from_iter(home.names()?.filter(|entry| !entry.as_ref().is_ok_and(|entry| entry == SPEC))) {
-        remove(&home, &entry?, None, 1, &|| Ok(()))?;
+        remove(&home, &entry?, None, 1, &check)?;
     }
     home.unlink(SPEC, AtFlags::empty())
 }
@@ -119,7 +125,7 @@ impl Volumes {
             Err(Error { kind: Kind::Busy, .. }) => return Ok(()),
             other => other?,
         }
-        // On a full file system this fails until the trash is empty.
+        // A failure must not keep the trash.
         let discarded = self.discard_abandoned(&top);
         while !ids(&top, TRASH).context(what)?.is_empty() {
             // Two nodes would take the tokens from each other.
@@ -133,24 +139,27 @@ impl Volumes {
             let results = Vec::from_iter(ids(&top, TRASH).context(what)?.iter().map(|id| self.empty(&top, TRASH, id)));
             results.into_iter().collect::<Result<()>>()?;
         }
-        discarded.map(drop).context(what)
+        discarded.map(drop)
     }
 
     /// Removes only the volumes that crashes have left unfinished. It waits for no other trash.
     pub fn tidy_unfinished(&self, fs: &str) -> Result<()> {
         let Some(top) = if_found(self.top(fs))? else { return Ok(()) };
-        let ids = self.discard_abandoned(&top).context(|| format!("cannot remove the unfinished volumes of {fs}"))?;
-        ids.iter().try_for_each(|id| self.empty(&top, TRASH, id))
+        self.discard_abandoned(&top)?.iter().try_for_each(|id| self.empty(&top, TRASH, id))
     }
 
-    /// Moves the volumes whose builders have ended into the trash. Returns their ids.
-    fn discard_abandoned(&self, top: &Dir) -> io::Result<Vec<String>> {
-        let mut discarded = Vec::new();
-        for id in ids(top, NEW)? {
+    /// Moves the volumes whose builders have ended into the trash, and returns their ids. Without space for that, it removes them.
+    fn discard_abandoned(&self, top: &Dir) -> Result<Vec<String>> {
+        let (what, mut discarded) = (|| "cannot remove the unfinished volumes".to_owned(), Vec::new());
+        for id in ids(top, NEW).context(what)? {
             let new = format!("{NEW}{id}");
-            let is_abandoned = if_there(top.enter(&new).and_then(|home| is_abandoned(&home)))? == Some(true);
-            if is_abandoned && if_there(self.discard(top, &new, &id))?.is_some() {
-                discarded.push(id);
+            let found = if_there(top.enter(&new).and_then(|home| abandoned(&home))).context(what)?;
+            let Some(Abandoned { lock }) = found.flatten() else { continue };
+            match if_there(self.discard(top, &new, &id)) {
+                Err(error) if is_errno(&error, Errno::NOSPC) && lock.is_some() => self.empty(top, NEW, &id)?,
+                // Such a directory is empty, unless its builder has just continued.
+                Err(error) if is_errno(&error, Errno::NOSPC) => top.unlink(&new, AtFlags::REMOVEDIR).context(what)?,
+                moved => discarded.extend(moved.context(what)?.map(|()| id)),
             }
         }
         Ok(discarded)
@@ -163,6 +172,9 @@ impl Volumes {
         let source = if_there(top.read(format!("{name}/{SOURCE}"))).context(what)?;
         if let Some(fs) = source.filter(|fs| !fs.is_empty()) {
             if_found(self.daemon.delete_snapshot(&String::from_utf8_lossy(&fs), &snapshot_of(id)))?;
+        }
+        if prefix == NEW {
+            if_there(remove_in_place(top, &name)).context(what)?;
         }
         // A restore can give the directory its old name back, while the descriptors still lead into it.
         let check = || top.point_to(name.as_ref()).map(drop);
