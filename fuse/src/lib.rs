@@ -13,7 +13,7 @@ mod outlive;
 mod requests;
 mod serve;
 
-pub use caller::IsService;
+pub use caller::{DRIVER_NAME, IsService};
 pub use kernel::Lifetime;
 pub use kernel::unanswered::Unanswered;
 pub use loss_guard::{BlockReason, BlockedProgram, Lost, LostLock};

@@ -58,10 +58,10 @@ impl Dir {
         self.enter(name)
     }
 
-    /// Makes a new file.
+    /// Makes a new file. After a loss, the mount would block the whole session of a descriptor that can read.
     pub(crate) fn create(&self, name: impl AsRef<Path>) -> io::Result<File> {
         before_change();
-        self.open(name, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL)
+        self.open(name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)
     }
 
     pub(crate) fn read(&self, path: impl AsRef<Path>) -> io::Result<Vec<u8>> {

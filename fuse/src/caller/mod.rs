@@ -11,8 +11,8 @@ mod rights;
 mod syscall;
 
 pub(super) use process::{Fate, SessionId, Ticks};
-pub use programs::IsService;
 pub(super) use programs::{Actor, Actors, Census, LOOK_MAX, OldestProcess, Program};
+pub use programs::{DRIVER_NAME, IsService};
 pub(super) use rights::Rights;
 
 /// A thread that waits for a reply, by its id; 0 stands for none. The daemon cannot inspect threads in other process namespaces.

@@ -18,6 +18,9 @@ use std::time::Duration;
 
 /// How long a request waits for a look into `/proc`. The process there may in turn wait for the request.
 pub(crate) const LOOK_MAX: Duration = Duration::from_secs(1);
+/// The name that the driver of the volumes gives its threads, also in a command. It checks each step with `fsync`, and its caller
+/// repeats one that has failed. So its losses block no session, and alarm no administrator. No program's file can have this name.
+pub const DRIVER_NAME: &str = "pulsar/volumes";
 /// Maximum number of threads whose next calls need no look into `/proc`.
 const THREADS_MAX: usize = 4096;
 
@@ -67,6 +70,8 @@ pub(crate) struct Actor {
     pub(crate) control_group: Option<String>,
     /// Whether it belongs to a service of `pulsar ha`, or may do so.
     pub(crate) is_of_service: bool,
+    /// See [`DRIVER_NAME`].
+    pub(crate) is_driver: bool,
 }
 
 /// Returns whether a control group belongs to a service of this node. For `None`, it returns whether the node runs any: the caller
@@ -134,7 +139,8 @@ async fn inspect(thread: Thread, session: SessionId, is_service: &IsService) -> 
     }
     // A thread that has ended meanwhile has no status.
     let is_of_service = (control_group.is_some() || status.is_none()) && is_service(control_group.as_deref());
-    Actor { process, session: Some(session), program: program.unwrap_or(session.into()), control_group, is_of_service }
+    let is_driver = status.is_some_and(|status| status.field("Name").eq([DRIVER_NAME]));
+    Actor { process, session: Some(session), program: program.unwrap_or(session.into()), control_group, is_of_service, is_driver }
 }
 
 /// The processes of the programs. It reads `/proc` at the first question.

@@ -86,8 +86,9 @@ impl Author for Call {
         for actor in &self.actors {
             let seen =
                 outdates.map(|(ino, generation)| Seen { ino, generation, program: actor.program, is_replaced: ino != self.ino });
-            let (author, seen) = if matches!(self.source, Source::Synchronous(_)) { (None, None) } else { (actor.session, seen) };
-            pending.add(Change { ino: self.ino, others: others.clone(), author, seen }, mark);
+            let needs_no_block = matches!(self.source, Source::Synchronous(_)) || actor.is_driver;
+            let (author, seen) = if needs_no_block { (None, None) } else { (actor.session, seen) };
+            pending.add(Change { ino: self.ino, others: others.clone(), author, seen, is_of_driver: actor.is_driver }, mark);
         }
     }
 }

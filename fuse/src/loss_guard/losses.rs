@@ -162,7 +162,7 @@ impl Losses {
         let (mut unsaved, mut files) = (BTreeSet::new(), BTreeMap::new());
         for &fact in facts {
             match fact {
-                Fact::Unsaved { ino } => _ = unsaved.insert(Ino(ino)),
+                Fact::Unsaved { ino } | Fact::UnsavedByDriver { ino } => _ = unsaved.insert(Ino(ino)),
                 Fact::Author { ino, session, at: lived } => {
                     // An older daemon has noted when the session lived.
                     self.sessions.insert(SessionId(session), (at.min(Ticks(lived)), Ino(ino)));

@@ -119,6 +119,12 @@ impl LossGuard {
         self.spoiling(|losses| losses.add(facts, at))
     }
 
+    /// The disk is about to report the loss of the calls that the previous daemon had not made durable.
+    pub(super) fn inherit_loss(&self, facts: &[Fact]) {
+        let inodes = facts.iter().filter_map(|fact| fact.unsaved()).map(Ino);
+        self.pending.lock().begin_loss(inodes, &facts.iter().copied().collect());
+    }
+
     /// The mount has refused pages of a file. Returns whether that is a new loss.
     pub(super) fn drop_pages(&self, ino: Ino, generation: u64) -> bool {
         self.spoiling(|losses| losses.spoil(&[(ino, generation)].into(), Ticks::now()))

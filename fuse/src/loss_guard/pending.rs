@@ -9,7 +9,7 @@
 
 use crate::caller::{Program, SessionId};
 use crate::outlive::mount_state::{Fact, MountState, Seen};
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use fs::Ino;
 use sld::CommitMark;
 use smallvec::SmallVec;
@@ -28,11 +28,14 @@ pub(super) struct Change {
     /// The session that has got the call's result before it was durable.
     pub(super) author: Option<SessionId>,
     pub(super) seen: Option<Seen>,
+    /// See [`crate::DRIVER_NAME`].
+    pub(super) is_of_driver: bool,
 }
 
 impl Change {
     fn facts(&self) -> impl Iterator<Item = Fact> {
-        let unsaved = self.others.iter().chain([&self.ino]).map(|ino| Fact::Unsaved { ino: ino.0 });
+        let fact = |&Ino(ino): &Ino| if self.is_of_driver { Fact::UnsavedByDriver { ino } } else { Fact::Unsaved { ino } };
+        let unsaved = self.others.iter().chain([&self.ino]).map(fact);
         let author = self.author.map(|session| Fact::Author { ino: self.ino.0, session: session.0, at: u64::MAX });
         // A crash between two facts must not leave a blocked session without a loss.
         unsaved.chain(author).chain(self.seen.map(Fact::Seen))
@@ -48,6 +51,8 @@ pub(crate) struct Pending {
     facts: HashMap<Fact, u32>,
     /// The mount state of a mount that is gone stays until its changes are durable.
     mount_states: Vec<Weak<MountState>>,
+    /// The inodes that have just lost calls of the driver, and no others.
+    lost_by_driver: BTreeSet<Ino>,
 }
 
 impl Pending {
@@ -119,7 +124,25 @@ impl Pending {
 
     /// Whether a call that is not durable has changed an inode.
     pub(crate) fn has_changed(&self, ino: Ino) -> bool {
-        self.facts.contains_key(&Fact::Unsaved { ino: ino.0 })
+        [Fact::Unsaved { ino: ino.0 }, Fact::UnsavedByDriver { ino: ino.0 }].iter().any(|fact| self.facts.contains_key(fact))
+    }
+
+    /// These inodes are about to lose their calls, and those that a previous daemon has noted.
+    pub(crate) fn begin_loss(&mut self, inodes: impl Iterator<Item = Ino>, inherited: &HashSet<Fact>) {
+        let has = |fact| self.facts.contains_key(&fact) || inherited.contains(&fact);
+        for Ino(ino) in inodes {
+            if has(Fact::UnsavedByDriver { ino }) && !has(Fact::Unsaved { ino }) {
+                self.lost_by_driver.insert(Ino(ino));
+            } else {
+                self.lost_by_driver.remove(&Ino(ino));
+            }
+        }
+    }
+
+    /// Returns those inodes of a loss that an administrator must hear of.
+    pub(crate) fn end_loss(&mut self, mut inodes: Vec<Ino>) -> Vec<Ino> {
+        inodes.retain(|ino| !self.lost_by_driver.remove(ino));
+        inodes
     }
 
     /// The facts that hold if an inode loses its changes.
@@ -146,7 +169,12 @@ mod tests {
     }
 
     fn change(session: u32, others: &[u64]) -> Change {
-        Change { ino: DIR, others: others.iter().copied().map(Ino).collect(), author: Some(SessionId(session)), seen: None }
+        Change {
+            ino: DIR,
+            others: others.iter().copied().map(Ino).collect(),
+            author: Some(SessionId(session)),
+            ..Change::default()
+        }
     }
 
     fn authors(mount_state: &MountState) -> BTreeSet<u32> {

@@ -404,7 +404,7 @@ async fn stores_after_the_return_outlive_a_kill() {
 fn refused_services_are_known_after_their_end() {
     let (loss_guard, path) = (loss_guard(), "/system.slice/db.service");
     let (session, program) = (Some(SessionId(u32::MAX)), Program(u64::MAX));
-    let actor = Actor { process: u32::MAX, session, program, control_group: Some(path.into()), is_of_service: false };
+    let actor = Actor { process: u32::MAX, session, program, control_group: Some(path.into()), ..Actor::default() };
     let refused = || Vec::from_iter(loss_guard.losses().groups.take());
     let handle = loss_guard.handles.open(FILE.0, true, O_RDWR);
     loss_guard.opened(FILE, handle, &actor);
@@ -430,4 +430,24 @@ fn only_a_fresh_run_escapes_the_report() {
     assert!(!losses.starts_afresh(&db, FILE), "another program has seen the lost data");
     losses.tidy(&restarted(&reader), Ticks(3));
     assert!(!losses.starts_afresh(&stranger, FILE) && losses.starts_afresh(&db, FILE));
+}
+
+#[tokio::test]
+async fn a_drivers_loss_alarms_nobody() {
+    let (driver, other) = (Running::script(&format!("$0 = '{}'; ready", crate::DRIVER_NAME)), Running::start());
+    for (authors, alarms) in [(vec![&driver], false), (vec![&driver, &other], true)] {
+        let (mount, reported) = (loss_guard(), Vec::from_iter(alarms.then_some(FILE)));
+        for author in authors {
+            assert!(passes(&mount, author.source()).await);
+        }
+        // Its `fsync` must still fail.
+        assert!(mount.pending.lock().has_changed(FILE));
+        assert_eq!(Vec::from_iter(mount.mount_state.unsaved().into_keys().map(Ino)), reported);
+        let successor = loss_guard();
+        successor.inherit_loss(&mount.mount_state.facts());
+        mount.pending.lock().begin_loss([FILE].into_iter(), &foldhash::HashSet::default());
+        mount.cut_off();
+        assert!([&mount, &successor].iter().all(|mount| mount.pending.lock().end_loss(vec![FILE]) == reported));
+        assert_eq!([passes(&mount, driver.source()).await, passes(&mount, other.source()).await], [true, !alarms]);
+    }
 }

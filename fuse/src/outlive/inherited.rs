@@ -43,8 +43,7 @@ impl InheritedMount {
     pub fn read(mount_state: &MountState) -> io::Result<InheritedMount> {
         let greeting = mount_state.greeting().ok_or_else(|| io::Error::other("the mount had not started"))?;
         let facts = mount_state.facts();
-        let unsaved: BTreeSet<u64> =
-            facts.iter().filter_map(|fact| if let Fact::Unsaved { ino } = fact { Some(*ino) } else { None }).collect();
+        let unsaved: BTreeSet<u64> = facts.iter().filter_map(|fact| fact.unsaved()).collect();
         Ok(InheritedMount { saved_mount: None, greeting, unanswered: Vec::new(), epoch: mount_state.epoch(), facts, unsaved })
     }
 
@@ -140,6 +139,7 @@ impl Context {
         let held: HashSet<Claim> = held.collect();
         inherited.locks().filter(|claim| !held.contains(claim)).for_each(|claim| self.mount_state.erase(Fact::Lock(claim)));
 
+        self.loss_guard.inherit_loss(&inherited.facts);
         self.fs.disk().inherit_losses(&inherited.unsaved.iter().copied().map(ObjectId::Inode).collect::<Vec<_>>());
         inherited.facts.iter().filter(|fact| fact.is_pending()).for_each(|fact| self.mount_state.erase(*fact));
         if has_crashed {

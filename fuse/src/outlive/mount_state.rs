@@ -81,6 +81,8 @@ pub(crate) enum Fact {
     Lock(Claim),
     /// A call has changed an inode, and is not durable.
     Unsaved { ino: u64 },
+    /// The same for a call of the driver of the volumes. See [`crate::DRIVER_NAME`].
+    UnsavedByDriver { ino: u64 },
     /// An inode has lost changes, and no `fsync` has reported that.
     Unreported { ino: u64, report: Report },
     /// A session has changed an inode, and the change is not durable. The session began before the time `at`.
@@ -152,6 +154,8 @@ impl Fact {
                 [7 | is_flock << 8 | is_write << 9 | u64::from(pid) << 32, ino, owner, range.start, range.end]
             }
             Fact::Unsaved { ino } => [8, ino, 0, 0, 0],
+            // An older daemon reads this as `Unsaved`.
+            Fact::UnsavedByDriver { ino } => [8, ino, 1, 0, 0],
             Fact::Unreported { ino, report: Report { generation, at_close, at_rename } } => {
                 let flags = u64::from(generation.is_some()) | u64::from(at_close) << 1 | u64::from(at_rename) << 2;
                 [10, ino, flags, generation.unwrap_or(0), 0]
@@ -185,7 +189,8 @@ impl Fact {
                 let (target, range) = (LockTarget { object: ObjectId::Inode(a), space }, LockRange { start: c, end: d });
                 Fact::Lock(Claim { target, owner: b, range, kind, pid: (head >> 32) as u32 })
             }
-            8 => Fact::Unsaved { ino: a },
+            8 if b == 0 => Fact::Unsaved { ino: a },
+            8 => Fact::UnsavedByDriver { ino: a },
             10 => {
                 let report = Report { generation: (b & 1 != 0).then_some(c), at_close: b & 2 != 0, at_rename: b & 4 != 0 };
                 Fact::Unreported { ino: a, report }
@@ -207,7 +212,12 @@ impl Fact {
 
     /// Whether the fact describes a call that is not durable.
     pub(crate) fn is_pending(self) -> bool {
-        matches!(self, Fact::Unsaved { .. } | Fact::Author { .. } | Fact::Seen(_))
+        self.unsaved().is_some() || matches!(self, Fact::Author { .. } | Fact::Seen(_))
+    }
+
+    /// The inode that such a call has changed.
+    pub(crate) fn unsaved(self) -> Option<u64> {
+        if let Fact::Unsaved { ino } | Fact::UnsavedByDriver { ino } = self { Some(ino) } else { None }
     }
 }
 
@@ -423,6 +433,7 @@ mod tests {
             Fact::Unreported { ino: 1, report: Report { generation: Some(0), at_close: true, at_rename: false } },
             Fact::Unreported { ino: 1, report: Report { generation: None, at_close: false, at_rename: true } },
             Fact::Author { ino: 1, session: 2, at: 3 },
+            Fact::UnsavedByDriver { ino: 1 },
             Fact::Blocked { session: 1, at: 2, ino: Ino(3) },
             Fact::Holder { handle: 1, program: Program(u64::MAX) },
             Fact::Spoiled { node: 1, handle: 32, is_shared: true },

@@ -173,7 +173,9 @@ impl Context {
         });
         let held = Vec::from_iter(held);
         self.loss_guard.lose_locks(&files, &held);
-        let lost = BTreeSet::from_iter(held.into_iter().map(|(_, lock)| lock));
+        let lost = BTreeSet::from_iter(
+            held.into_iter().map(|(_, lock)| lock).filter(|lock| lock.name.as_deref() != Some(crate::DRIVER_NAME)),
+        );
         if let Some(report) = self.on_loss.get().filter(|_| !lost.is_empty()) {
             report(Lost::Locks(lost.into_iter().collect()));
         }

@@ -53,6 +53,7 @@ impl Upcalls for Mounts {
         let mut pending = self.pending.lock();
         let facts = Vec::from_iter(inodes(objects).flat_map(|ino| pending.facts(ino)));
         peers.iter().for_each(|peer| peer.undone(&facts));
+        pending.begin_loss(inodes(objects), &foldhash::HashSet::default());
         inodes(objects).for_each(|ino| pending.saved(ino, CommitMark::ALL));
     }
 
@@ -61,6 +62,7 @@ impl Upcalls for Mounts {
         self.reports.lose();
         let set = files.iter().copied().collect();
         self.each(|peer| peer.lost(&set));
+        let files = self.pending.lock().end_loss(files);
         if let Some(report) = self.losses.get() {
             report(Lost::Data(files));
         }

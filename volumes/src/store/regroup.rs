@@ -13,6 +13,9 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 
+/// The containers of other nodes may keep making files without the group.
+const WALKS_MAX: usize = 3;
+
 /// The bits that the group needs.
 fn bits(about: &Metadata) -> u32 {
     match about.file_type() {
@@ -26,38 +29,40 @@ fn has(about: &Metadata, group: u32) -> bool {
     about.gid() == group && about.mode() & bits(about) == bits(about)
 }
 
-fn give(file: &File, about: &Metadata, group: u32) -> io::Result<()> {
+/// Returns whether it has changed the file.
+fn give(file: &File, about: &Metadata, group: u32) -> io::Result<bool> {
     if has(about, group) {
-        return Ok(());
+        return Ok(false);
     }
     fs::chownat(file, "", None, Some(Gid::from_raw(group)), AtFlags::EMPTY_PATH)?;
     if about.is_symlink() {
-        return Ok(());
+        return Ok(true);
     }
     // `fchmod` refuses a descriptor that only points to its file.
-    Ok(fs::chmod(format!("/proc/self/fd/{}", file.as_raw_fd()), Mode::from_raw_mode(about.mode() | bits(about)))?)
+    fs::chmod(format!("/proc/self/fd/{}", file.as_raw_fd()), Mode::from_raw_mode(about.mode() | bits(about)))?;
+    Ok(true)
 }
 
-fn walk(dir: &Dir, group: u32, depth: usize) -> io::Result<()> {
+/// Returns whether it has changed any file.
+fn walk(dir: &Dir, group: u32, depth: usize) -> io::Result<bool> {
     if depth > DEPTH_MAX {
         return Err(too_deep());
     }
+    let mut has_changed = false;
     for name in dir.names()? {
         let name = name?;
         let change = |file: File| {
             let about = file.metadata()?;
-            if about.is_dir() {
-                walk(&dir.enter(&name)?, group, depth + 1)?;
-            }
-            give(&file, &about, group)
+            let below = about.is_dir() && walk(&dir.enter(&name)?, group, depth + 1)?;
+            Ok(give(&file, &about, group)? || below)
         };
         match if_there(dir.point_to(&name).and_then(change)) {
             // The file is immutable, or a container has just removed it.
             Err(error) if is_errno(&error, Errno::PERM) || is_errno(&error, Errno::STALE) => {}
-            other => _ = other?,
+            other => has_changed |= other? == Some(true),
         }
     }
-    Ok(())
+    Ok(has_changed)
 }
 
 impl Volumes {
@@ -67,8 +72,14 @@ impl Volumes {
         if group == u32::MAX || has(&data.metadata().context(what)?, group) {
             return Ok(());
         }
-        walk(data, group, 0).context(what)?;
-        self.daemon.flush()?;
-        data.metadata().and_then(|about| give(&data.0, &about, group)).context(what)
+        // A loss can undo changes before the flush, so another walk checks them.
+        for _ in 0..WALKS_MAX {
+            let has_changed = walk(data, group, 0).context(what)?;
+            self.daemon.flush()?;
+            if !has_changed {
+                break;
+            }
+        }
+        data.metadata().and_then(|about| give(&data.0, &about, group)).map(drop).context(what)
     }
 }

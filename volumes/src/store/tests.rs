@@ -355,3 +355,14 @@ fn no_path_bypasses_an_exclusive_volume() {
         assert!(!is_refused("/data", "ro"));
     }
 }
+
+#[test]
+fn a_lost_change_of_group_is_repeated() {
+    let volumes = Fake::new().node("n1");
+    let data = filled(&volumes, "db");
+    let (file, group) = (data.join("dir/file"), data.metadata().unwrap().gid());
+    let lost = file.clone();
+    let loss = move || fs::set_permissions(lost, fs::Permissions::from_mode(0o600)).unwrap();
+    meet_after(0, loss, || volumes.regroup(&handle("db"), &Dir::at(&data).unwrap(), group).unwrap());
+    assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o660);
+}

@@ -129,7 +129,7 @@ impl Volumes {
         let discarded = self.discard_abandoned(&top);
         while !ids(&top, TRASH).context(what)?.is_empty() {
             // Two nodes would take the tokens from each other.
-            let lock = top.open(".tidy", OFlags::RDWR | OFlags::CREATE);
+            let lock = top.open(".tidy", OFlags::WRONLY | OFlags::CREATE);
             // A full file system has no space for the lock, and needs the space most.
             if lock.as_ref().is_ok_and(|lock| try_lock(lock).is_ok_and(|is_locked| !is_locked)) {
                 std::thread::sleep(TIDY_PAUSE);

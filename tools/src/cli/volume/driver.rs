@@ -33,7 +33,7 @@ pub(super) fn serve(place: &Place, detach: bool) -> Outcome<u8> {
     }
     let (volumes, driver) = (open(place)?, Driver::of(&Settings::load(&place.config_file())?));
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
-    let _ = nix::sys::prctl::set_name(c"pulsar-volumes");
+
     let _ = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most));
     let what = || format!("cannot use {}", driver.run_dir.display());
     let only = std::fs::create_dir_all(&driver.run_dir).and_then(|()| std::fs::File::open(&driver.run_dir)).context(what)?;

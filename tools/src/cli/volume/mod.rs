@@ -200,6 +200,7 @@ fn warn_if_cut_off(place: &Place) {
 
 pub(super) fn run(place: &Place, command: VolumeCommand) -> Outcome<u8> {
     let volumes = &open(place)?;
+    let _ = std::ffi::CString::new(fuse::DRIVER_NAME).map(|name| nix::sys::prctl::set_name(&name));
     if !matches!(command, VolumeCommand::Serve { .. }) {
         warn_if_cut_off(place);
     }
