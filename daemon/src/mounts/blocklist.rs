@@ -9,7 +9,7 @@ use node::report::names::show_name;
 use node::report::tenancies::{BrokenProgram, RefusedGroup};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Arc, LazyLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -143,15 +143,7 @@ fn describe(program: fuse::BlockedProgram) -> Blocked {
         },
         was_refused: program.was_refused,
     };
-    (described, program.control_group.or_else(|| old_group(program.pid).filter(|own| Some(own) != OWN_OLD_GROUP.as_ref())))
-}
-
-static OWN_OLD_GROUP: LazyLock<Option<String>> = LazyLock::new(|| old_group(std::process::id()));
-
-/// A process's control group of version 1. On such a machine, the unified hierarchy may know no container.
-fn old_group(pid: u32) -> Option<String> {
-    let all = String::from_utf8_lossy(&linux::procfs::read(pid, "cgroup")?).into_owned();
-    all.lines().find_map(|line| line.split_once(':')?.1.strip_prefix("pids:")).filter(|path| *path != "/").map(str::to_owned)
+    (described, program.control_group)
 }
 
 impl Blocklist for MountBlocklist {

@@ -62,6 +62,12 @@ impl Thread {
         procfs::control_group(self.0).filter(|group| group != "/" && OWN.as_ref() != Some(group))
     }
 
+    /// The control group by which reports name the thread, in either hierarchy. `None` for the root, and for the daemon's own group.
+    pub(crate) fn reported_group(self) -> Option<String> {
+        static OWN: LazyLock<Option<String>> = LazyLock::new(|| group_of(std::process::id()));
+        group_of(self.0).filter(|group| OWN.as_ref() != Some(group))
+    }
+
     /// The control group that holds the thread's program.
     pub(crate) fn program_group(self) -> Option<String> {
         let all = procfs::read(self.0, "cgroup").unwrap_or_default();
@@ -105,11 +111,32 @@ impl Thread {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SessionId(pub(crate) u32);
 
+fn old_group_in(groups: &str) -> Option<&str> {
+    groups.lines().find_map(|line| line.split_once(':')?.1.strip_prefix("pids:")).filter(|path| *path != "/")
+}
+
+/// The id of the innermost container in a path.
+fn id_in(path: &str) -> Option<&str> {
+    path.rsplit(|letter: char| !letter.is_ascii_hexdigit()).find(|word| word.len() == 64)
+}
+
+fn group_of(thread: u32) -> Option<String> {
+    group_in(&String::from_utf8_lossy(&procfs::read(thread, "cgroup")?)).map(String::from)
+}
+
+/// The group that says most about a process. With version 1, the unified hierarchy may know no container, or only its runtime.
+fn group_in(groups: &str) -> Option<&str> {
+    let unified = groups.lines().find_map(|line| line.strip_prefix("0::")).filter(|path| *path != "/");
+    // The whole machine may be a container, whose units lie below its group.
+    let container = container_in(groups).filter(|path| path.rsplit('/').next().and_then(id_in).is_some());
+    container.or(unified).or_else(|| old_group_in(groups))
+}
+
 /// The group of version 1 of a container that has none of its own in the unified hierarchy. It shares that with its runtime
 /// there, so a loss would block all containers, even after their restarts.
 fn container_in(groups: &str) -> Option<&str> {
-    let path = groups.lines().find_map(|line| line.split_once(':')?.1.strip_prefix("pids:"))?;
-    let id = path.rsplit(|letter: char| !letter.is_ascii_hexdigit()).find(|word| word.len() == 64)?;
+    let path = old_group_in(groups)?;
+    let id = id_in(path)?;
     groups.lines().any(|line| line.starts_with("0::") && line != "0::/" && !line.contains(id)).then_some(path)
 }
 
@@ -141,5 +168,13 @@ mod tests {
         let with = |old: &str, unified: &str| container_in(&format!("8:pids:{old}\n0::{unified}\n")).map(String::from);
         assert_eq!(with(&own, "/system.slice/containerd.service"), Some(own.clone()));
         assert_eq!([with(&own, &own), with(&own, "/"), with("/system.slice/a.service", "/b")], [None, None, None]);
+    }
+
+    #[test]
+    fn reports_know_groups_of_version_one() {
+        let (own, unit) = (format!("/docker/{}", "a1".repeat(32)), "/system.slice/a.service");
+        let with = |old: &str, unified: &str| group_in(&format!("8:pids:{old}\n0::{unified}\n")).map(String::from);
+        assert!([with(&own, "/"), with(&own, unit), with("/", &own)].iter().all(|group| group.as_ref() == Some(&own)));
+        assert_eq!([with(&format!("{own}{unit}"), unit), with("/", "/")], [Some(unit.into()), None]);
     }
 }

@@ -34,7 +34,7 @@ impl Program {
     const GROUP: u64 = 1 << 63;
 
     /// `None` for a login or a terminal. Their users start one program after the other there.
-    fn of_group(path: &str) -> Option<Program> {
+    pub(crate) fn of_group(path: &str) -> Option<Program> {
         let is_login = path.starts_with("/user.slice/") && path.rsplit_once('.').is_some_and(|(_, kind)| kind == "scope");
         // FNV-1a, because all versions must get the same hash.
         let hash = path.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
@@ -66,7 +66,7 @@ pub(crate) struct Actor {
     pub(crate) process: u32,
     pub(crate) session: Option<SessionId>,
     pub(crate) program: Program,
-    /// See [`Thread::control_group`].
+    /// See [`Thread::reported_group`].
     pub(crate) control_group: Option<String>,
     /// Whether it belongs to a service of `pulsar ha`, or may do so.
     pub(crate) is_of_service: bool,
@@ -140,6 +140,7 @@ async fn inspect(thread: Thread, session: SessionId, is_service: &IsService) -> 
     // A thread that has ended meanwhile has no status.
     let is_of_service = (control_group.is_some() || status.is_none()) && is_service(control_group.as_deref());
     let is_driver = status.is_some_and(|status| status.field("Name").eq([DRIVER_NAME]));
+    let control_group = thread.reported_group();
     Actor { process, session: Some(session), program: program.unwrap_or(session.into()), control_group, is_of_service, is_driver }
 }
 

@@ -18,12 +18,17 @@ pub(crate) struct RefusedGroups {
 impl RefusedGroups {
     /// An actor opens a file.
     pub(super) fn meet(&mut self, actor: &Actor) {
-        if let Some(path) = actor.control_group.as_ref().filter(|_| actor.program.is_group()) {
-            if self.paths.len() >= GROUPS_MAX {
-                self.paths.clear();
-            }
-            self.paths.entry(actor.program).or_insert_with(|| path.clone());
+        if self.paths.get(&actor.program) == actor.control_group.as_ref() {
+            return;
         }
+        if self.paths.len() >= GROUPS_MAX {
+            self.paths.clear();
+        }
+        // In a group of version 1, a program is a session. The kernel uses its id again.
+        match actor.control_group.as_ref().filter(|path| Program::of_group(path).is_some()) {
+            Some(path) => self.paths.insert(actor.program, path.clone()),
+            None => self.paths.remove(&actor.program),
+        };
     }
 
     pub(super) fn refuse_actor(&mut self, actor: &Actor) {

@@ -70,7 +70,7 @@ impl LossGuard {
                 Subject::Program(program) => census.members(program).to_vec(),
             };
             all.extend(members.into_iter().filter(|process| process.fate() != Fate::Gone).filter_map(|process| {
-                let (session, name, control_group) = (process.session()?.0, process.program()?, process.control_group());
+                let (session, name, control_group) = (process.session()?.0, process.program()?, process.reported_group());
                 Some(BlockedProgram { session, pid: process.0, name, control_group, reason, ino, was_refused })
             }));
         }

@@ -451,3 +451,13 @@ async fn a_drivers_loss_alarms_nobody() {
         assert_eq!([passes(&mount, driver.source()).await, passes(&mount, other.source()).await], [true, !alarms]);
     }
 }
+
+#[test]
+fn a_session_leads_to_its_container() {
+    let (mut groups, program) = (groups::RefusedGroups::default(), Program::from(SessionId(7)));
+    for path in [Some("/docker/first"), Some("/docker/second"), None] {
+        groups.meet(&Actor { program, control_group: path.map(String::from), ..Actor::default() });
+        groups.refuse_program(program);
+        assert_eq!(groups.take().first().map(String::as_str), path);
+    }
+}
