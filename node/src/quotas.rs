@@ -8,6 +8,7 @@
 //! Excludes: the accounts and the shares (`fs::quota`).
 
 mod accounts;
+mod volumes;
 
 pub use accounts::Accounts;
 

@@ -123,7 +123,9 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
     }
     for volume in &status.volumes {
         let labels = [cluster, ("fs", &volume.fs), ("volume", &volume.name)];
-        out.gauge("volume_used_bytes", "The space of the volume's files.", &labels, volume.used_bytes);
+        if let Some(used) = volume.used_bytes {
+            out.gauge("volume_used_bytes", "The space of the volume's files.", &labels, used);
+        }
         if let Some(size) = volume.size_bytes {
             out.gauge("volume_size_bytes", "The limit on that space.", &labels, size);
         }

@@ -199,8 +199,9 @@ function fullest(quotas) {
 
 function volumes(all) {
   const part = ({ used_bytes, size_bytes }) => (size_bytes ? used_bytes / size_bytes : 0);
+  const unlimited = (used) => (used === null ? dim("no quota") : [size(used), dim(", no limit")]);
   const row = ({ fs, name, used_bytes, size_bytes, nodes }) =>
-    [fs === VOLUMES_FS ? name : `${fs}:${name}`, size_bytes ? space(used_bytes, size_bytes) : [size(used_bytes), dim(", no limit")], nodes.join(", ") || dim("no node")];
+    [fs === VOLUMES_FS ? name : `${fs}:${name}`, size_bytes ? space(used_bytes, size_bytes) : unlimited(used_bytes), nodes.join(", ") || dim("no node")];
   const rows = [...all].sort((a, b) => part(b) - part(a)).slice(0, VOLUME_ROWS).map(row);
   const hint = paragraph(dim(withCommands(`These are the fullest of ${all.length} volumes. 'pulsar volume list' shows all.`)));
   return [...table(["Volume", "Space", "In use on"], rows), ...(all.length > rows.length ? [hint] : [])];

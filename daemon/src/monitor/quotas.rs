@@ -9,9 +9,11 @@ use linux::socket::Peer;
 use node::failure::{Failure, Outcome, bail};
 use node::report::quotas::{QuotaList, QuotaStatus, Subject};
 use node::report::status::MountInfo;
+use node::report::tenancies::Standing;
+use node::report::volumes::{VolumeStatus, name_in};
 use node::{Accounts, Node};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -35,15 +37,18 @@ struct Reading {
     ended: Instant,
     accounts: Outcome<Accounts>,
     fullest: Vec<QuotaStatus>,
+    without_quota: Vec<VolumeStatus>,
 }
 
 #[derive(Default)]
 struct State {
     is_reading: bool,
+    /// Whether the readings look for volumes too.
+    has_volumes: bool,
     last: Option<Arc<Reading>>,
 }
 
-/// The readings of the file systems that have quotas.
+/// The readings of the file systems that have quotas or volumes.
 #[derive(Default)]
 pub(crate) struct Quotas(Mutex<BTreeMap<FsId, watch::Sender<State>>>);
 
@@ -55,10 +60,11 @@ async fn newest(mut state: watch::Receiver<State>, until: Instant, age_max: Dura
 
 impl Quotas {
     /// Begins a reading if one is due.
-    fn renew(&self, node: &Arc<Node>, id: FsId, name: &str) -> watch::Receiver<State> {
+    fn renew(&self, node: &Arc<Node>, id: FsId, name: &str, has_volumes: bool) -> watch::Receiver<State> {
         let (config, mut all) = (node.config(), self.0.lock());
         all.retain(|id, _| config.filesystems.contains_key(id));
         let state = all.entry(id).or_default();
+        state.send_if_modified(|state| has_volumes && !std::mem::replace(&mut state.has_volumes, true));
         let is_due = |state: &State| !state.is_reading && state.last.as_ref().is_none_or(|last| last.ended.elapsed() >= FRESH);
         if is_due(&state.borrow()) {
             state.send_modify(|state| state.is_reading = true);
@@ -66,8 +72,12 @@ impl Quotas {
             node.spawn(async move {
                 let accounts = Box::pin(reader.read_accounts(&name)).await;
                 let fullest = accounts.as_ref().map(|accounts| accounts.fullest(FULLEST_MAX)).unwrap_or_default();
-                let last = Some(Arc::new(Reading { ended: Instant::now(), accounts, fullest }));
-                state.send_replace(State { is_reading: false, last });
+                let (has_volumes, mut without_quota) = (state.borrow().has_volumes, Vec::new());
+                if let (Ok(accounts), true) = (&accounts, has_volumes) {
+                    without_quota = Box::pin(reader.volumes_without_quota(&name, accounts)).await.unwrap_or_default();
+                }
+                let last = Some(Arc::new(Reading { ended: Instant::now(), accounts, fullest, without_quota }));
+                state.send_modify(|state| (state.is_reading, state.last) = (false, last));
             });
         }
         state.subscribe()
@@ -76,25 +86,38 @@ impl Quotas {
     pub(super) async fn fullest(&self, node: &Arc<Node>) -> Fullest {
         let (config, until, mut fullest) = (node.config(), Instant::now() + MONITOR_WAIT, Fullest::new());
         let counted = config.filesystems.iter().filter(|(id, _)| config.snapshots_of(**id).quota_file.is_some());
-        for (name, state) in Vec::from_iter(counted.map(|(id, fs)| (&fs.name, self.renew(node, *id, &fs.name)))) {
+        for (name, state) in Vec::from_iter(counted.map(|(id, fs)| (&fs.name, self.renew(node, *id, &fs.name, false)))) {
             fullest.extend(newest(state, until, AGE_MAX).await.map(|reading| (name.clone(), reading.fullest.clone())));
         }
         fullest
     }
 
-    /// The accounts of the directories in some file systems, each with the file system's id and name.
-    pub(crate) async fn directories(
-        &self,
-        node: &Arc<Node>,
-        is_meant: &(dyn Fn(&str) -> bool + Sync),
-    ) -> Vec<(FsId, String, Vec<QuotaStatus>)> {
+    /// The volumes of some file systems.
+    pub(crate) async fn volumes(&self, node: &Arc<Node>, is_meant: &(dyn Fn(&str) -> bool + Sync)) -> Vec<VolumeStatus> {
         let (config, until, mut all) = (node.config(), Instant::now() + MONITOR_WAIT, Vec::new());
-        let meant =
-            config.filesystems.iter().filter(|(id, fs)| is_meant(&fs.name) && config.snapshots_of(**id).quota_file.is_some());
-        for (id, name, state) in Vec::from_iter(meant.map(|(id, fs)| (*id, &fs.name, self.renew(node, *id, &fs.name)))) {
-            let reading = newest(state, until, AGE_MAX).await;
-            all.extend(reading.and_then(|reading| Some((id, name.clone(), reading.accounts.as_ref().ok()?.directories()))));
+        let meant = config.filesystems.iter().filter(|(_, fs)| is_meant(&fs.name) && fs.formatted);
+        for (id, fs, state) in Vec::from_iter(meant.map(|(id, fs)| (*id, &fs.name, self.renew(node, *id, &fs.name, true)))) {
+            let Some(reading) = newest(state, until, AGE_MAX).await else { continue };
+            let mut nodes = BTreeMap::<u64, BTreeSet<String>>::new();
+            for tenancy in node.tenancies(id).into_iter().filter(|tenancy| tenancy.standing != Standing::Lost) {
+                nodes.entry(tenancy.dir).or_default().insert(tenancy.node);
+            }
+            let describe = |account: QuotaStatus| {
+                let Subject::Directory(dir) = account.subject else { return None };
+                Some(VolumeStatus {
+                    fs: fs.clone(),
+                    name: name_in(account.path.as_deref()?)?.into(),
+                    used_bytes: Some(account.used_bytes),
+                    size_bytes: account.limit_bytes,
+                    nodes: Vec::from_iter(nodes.remove(&dir).unwrap_or_default()),
+                    is_over_size: account.fullness().into_iter().flatten().any(|part| part > 1.0),
+                    lacks_limit: false,
+                })
+            };
+            all.extend(reading.accounts.iter().flat_map(Accounts::directories).filter_map(describe));
+            all.extend(reading.without_quota.iter().cloned());
         }
+        all.sort_by(|a, b| (&a.fs, &a.name).cmp(&(&b.fs, &b.name)));
         all
     }
 
@@ -114,7 +137,7 @@ impl Quotas {
         if config.snapshots_of(id).quota_file.is_none() {
             return Ok(list(&Accounts::default()));
         }
-        let reading = newest(self.renew(node, id, name), Instant::now() + USER_WAIT, 2 * FRESH).await;
+        let reading = newest(self.renew(node, id, name, false), Instant::now() + USER_WAIT, 2 * FRESH).await;
         let reading =
             reading.ok_or_else(|| Failure::new(format!("the accounts of {name} are out of reach; see 'pulsar status'")))?;
         reading.accounts.as_ref().map(list).map_err(Failure::clone)

@@ -19,12 +19,10 @@ use node::failure::{Context, Outcome, bail};
 use node::report::answer::{Answer, FsSetting};
 use node::report::events::Kind;
 use node::report::names::show_name;
-use node::report::quotas::{QuotaStatus, Subject};
-use node::report::tenancies::Standing;
 use node::report::volumes::{DriverReport, DriverStatus, FS_KEY, FS_NAME, VolumeAnswer, VolumeOrder, VolumeStatus};
 use node::{Answers, in_full};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -254,25 +252,6 @@ impl Commands {
         let known = self.volumes.state.lock().settings.clone();
         let has_volumes = |name: &str| name == FS_NAME || known.contains_key(&format!("{FS_KEY}{name}"));
         let drivers = async { if self.volumes.is_enabled() { self.drivers().await } else { Vec::new() } };
-        let (accounts, drivers) = tokio::join!(self.quotas.directories(&self.node, &has_volumes), drivers);
-        let mut volumes = Vec::new();
-        for (id, fs, accounts) in accounts {
-            let mut nodes = BTreeMap::<u64, BTreeSet<String>>::new();
-            for tenancy in self.node.tenancies(id).into_iter().filter(|tenancy| tenancy.standing != Standing::Lost) {
-                nodes.entry(tenancy.dir).or_default().insert(tenancy.node);
-            }
-            volumes.extend(accounts.into_iter().filter_map(|account| {
-                let QuotaStatus { subject: Subject::Directory(dir), path, used_bytes, limit_bytes, .. } = account else {
-                    return None;
-                };
-                let name = path?.strip_prefix("/volumes/")?.strip_suffix("/data")?.to_owned();
-                let is_plain =
-                    !name.starts_with('.') && name.bytes().all(|own| own.is_ascii_alphanumeric() || b"._-".contains(&own));
-                let nodes = Vec::from_iter(nodes.remove(&dir).unwrap_or_default());
-                is_plain.then(|| VolumeStatus { fs: fs.clone(), name, used_bytes, size_bytes: limit_bytes, nodes })
-            }));
-        }
-        volumes.sort_by(|a, b| (&a.fs, &a.name).cmp(&(&b.fs, &b.name)));
-        (volumes, drivers)
+        tokio::join!(self.quotas.volumes(&self.node, &has_volumes), drivers)
     }
 }

@@ -10,6 +10,22 @@ pub const FS_NAME: &str = "pulsar.volumes";
 /// The settings with this prefix name the other file systems that have volumes. Each other setting enables a part of the driver.
 pub const FS_KEY: &str = "filesystem.";
 
+/// The directory of a file system that holds its volumes.
+pub(crate) const TOP: &str = "/volumes/";
+/// The most volumes that one problem names.
+const NAMED_MAX: usize = 5;
+
+/// Whether a volume can have this name.
+pub(crate) fn is_name(name: &str) -> bool {
+    name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.bytes().all(|own| own.is_ascii_alphanumeric() || b"._-".contains(&own))
+}
+
+/// The volume whose files have this path.
+pub fn name_in(path: &str) -> Option<&str> {
+    path.strip_prefix(TOP)?.strip_suffix("/data").filter(|name| is_name(name))
+}
+
 /// An order of a command or of the driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -85,12 +101,29 @@ pub struct VolumeStatus {
     pub fs: String,
     /// Its name there.
     pub name: String,
-    /// The space of its files, about 10 s ago.
-    pub used_bytes: u64,
+    /// The space of its files, about 10 s ago. Only a quota counts that.
+    pub used_bytes: Option<u64>,
     /// The limit on that space.
     pub size_bytes: Option<u64>,
     /// The nodes that have a tenancy.
     pub nodes: Vec<String>,
+    /// Whether it has more bytes or more files than its size allows, as after a restore.
+    #[serde(default)]
+    pub is_over_size: bool,
+    /// Whether programs can change it, and no quota enforces the size in its description.
+    #[serde(default)]
+    pub lacks_limit: bool,
+}
+
+/// Names the first volumes that have a problem. Returns `None` if there is none.
+fn named(volumes: &[VolumeStatus], has_problem: fn(&VolumeStatus) -> bool) -> Option<String> {
+    let mut all = volumes.iter().filter(|volume| has_problem(volume));
+    let name = |own: &VolumeStatus| if own.fs == FS_NAME { own.name.clone() } else { format!("{}:{}", own.fs, own.name) };
+    let first = Vec::from_iter(all.by_ref().take(NAMED_MAX).map(name)).join(", ");
+    match all.count() {
+        0 => Some(first).filter(|first| !first.is_empty()),
+        more => Some(format!("{first} and {more} more")),
+    }
 }
 
 /// Adds the volumes and the drivers to a report, with their problems.
@@ -118,6 +151,16 @@ pub fn add_to(status: &mut Status, volumes: Vec<VolumeStatus>, drivers: Vec<Driv
             problems.push(Problem { code: "volumes_too_large".into(), level: Level::Warning, what, action });
         }
     }
+    if let Some(names) = named(&volumes, |volume| volume.is_over_size) {
+        let what = format!("these volumes are over their size, so no file there can grow: {names}");
+        let action = "raise the size with 'pulsar volume resize', or remove files".into();
+        problems.push(Problem { code: "volume_over_size".into(), level: Level::Warning, what, action });
+    }
+    if let Some(names) = named(&volumes, |volume| volume.lacks_limit) {
+        let what = format!("these volumes have a size, but no quota that enforces it: {names}");
+        let action = "start their containers, which sets it, or run the commands that 'pulsar volume list' prints".into();
+        problems.push(Problem { code: "volume_without_quota".into(), level: Level::Warning, what, action });
+    }
     status.problems.extend(problems);
     status.problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
     (status.volumes, status.drivers) = (volumes, drivers);
@@ -141,5 +184,17 @@ mod tests {
         let bad = DriverReport { absence: Some("why".into()), broken: vec!["what".into()], ..DriverReport::default() };
         assert!(codes([500, 500], false, bad.clone()).is_empty());
         assert_eq!(codes([2, u64::MAX], true, bad), ["driver_down", "volume_broken", "volumes_too_large"]);
+    }
+
+    #[test]
+    fn volumes_beyond_their_limits_are_named() {
+        let volume = |number: usize| {
+            let (fs, name) = (if number == 0 { "fast" } else { FS_NAME }.into(), format!("v{number}"));
+            VolumeStatus { fs, name, is_over_size: number == 0, lacks_limit: number > 1, ..VolumeStatus::default() }
+        };
+        let mut status = assess(&view(three()), &facts());
+        add_to(&mut status, (0..9).map(volume).collect(), Vec::new());
+        let problems = Vec::from_iter(status.problems.iter().map(|own| (&*own.code, own.what.split_once(": ").unwrap().1)));
+        assert_eq!(problems, [("volume_over_size", "fast:v0"), ("volume_without_quota", "v2, v3, v4, v5, v6 and 2 more")]);
     }
 }

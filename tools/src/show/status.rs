@@ -157,7 +157,8 @@ pub(crate) fn render(status: &Status, problems_only: bool) -> String {
 fn volume_lines(Status { volumes, drivers, .. }: &Status) -> Vec<String> {
     let mut lines = Vec::from_iter((volumes.len() + drivers.len() > 0).then(|| "\nvolumes".to_owned()));
     if !volumes.is_empty() {
-        let (used, busy) = (volumes.iter().map(|own| own.used_bytes).sum(), volumes.iter().filter(|own| !own.nodes.is_empty()));
+        let (used, busy) =
+            (volumes.iter().filter_map(|own| own.used_bytes).sum(), volumes.iter().filter(|own| !own.nodes.is_empty()));
         lines.push(format!(
             "  {} in all, {} in use, {} used; see 'pulsar volume list'",
             volumes.len(),
