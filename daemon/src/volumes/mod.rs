@@ -19,7 +19,7 @@ use node::failure::{Context, Outcome, bail};
 use node::report::answer::{Answer, FsSetting};
 use node::report::events::Kind;
 use node::report::names::show_name;
-use node::report::volumes::{DriverReport, DriverStatus, FS_KEY, FS_NAME, VolumeAnswer, VolumeOrder, VolumeStatus};
+use node::report::volumes::{DriverReport, DriverStatus, FS_KEY, FS_NAME, Secret, VolumeAnswer, VolumeOrder, VolumeStatus};
 use node::{Answers, in_full};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -118,11 +118,11 @@ impl Commands {
         }
         let (this, answers) = (self.clone(), answers.clone());
         match order {
-            VolumeOrder::Settings => return Ok(Answer::Volumes(VolumeAnswer::Settings(self.volume_settings().await?))),
+            VolumeOrder::Settings => return Ok(Answer::Volumes(VolumeAnswer::Settings(Secret(self.volume_settings().await?)))),
             VolumeOrder::Exists(name) => return Ok(Answer::Volumes(VolumeAnswer::Exists(exists(&name)))),
             VolumeOrder::Drivers => return Ok(Answer::Volumes(VolumeAnswer::Drivers(self.drivers().await))),
             VolumeOrder::MakeFilesystem => return in_full(async move { this.make_for_volumes().await }).await.map(Answer::done),
-            VolumeOrder::Set(key, value) => {
+            VolumeOrder::Set(key, Secret(value)) => {
                 self.node.require(Level::TENANCIES).await?;
                 let change =
                     move |all: &mut Shared| drop(if let Some(value) = value { all.insert(key, value) } else { all.remove(&key) });

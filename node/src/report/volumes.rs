@@ -26,6 +26,17 @@ pub fn name_in(path: &str) -> Option<&str> {
     path.strip_prefix(TOP)?.strip_suffix("/data").filter(|name| is_name(name))
 }
 
+/// A value that no log and no error may show. The setting for Kubernetes has a token.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Secret<T>(pub T);
+
+impl<T> std::fmt::Debug for Secret<T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("(secret)")
+    }
+}
+
 /// An order of a command or of the driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -33,7 +44,7 @@ pub enum VolumeOrder {
     /// Report the settings that all nodes share.
     Settings,
     /// Change or remove one.
-    Set(String, Option<String>),
+    Set(String, Secret<Option<String>>),
     /// Report whether a file system exists.
     Exists(String),
     /// Create [`FS_NAME`], unless it exists.
@@ -51,7 +62,7 @@ pub enum VolumeOrder {
 #[serde(rename_all = "snake_case")]
 pub enum VolumeAnswer {
     /// The settings, by their keys.
-    Settings(BTreeMap<String, String>),
+    Settings(Secret<BTreeMap<String, String>>),
     /// Whether the file system exists.
     Exists(bool),
     /// One entry for each node.
@@ -196,5 +207,13 @@ mod tests {
         add_to(&mut status, (0..9).map(volume).collect(), Vec::new());
         let problems = Vec::from_iter(status.problems.iter().map(|own| (&*own.code, own.what.split_once(": ").unwrap().1)));
         assert_eq!(problems, [("volume_over_size", "fast:v0"), ("volume_without_quota", "v2, v3, v4, v5, v6 and 2 more")]);
+    }
+
+    #[test]
+    fn only_the_socket_gets_the_token() {
+        let order: VolumeOrder = serde_json::from_str(r#"{"set":["kubernetes","TOKEN"]}"#).unwrap();
+        let answer: VolumeAnswer = serde_json::from_str(r#"{"settings":{"kubernetes":"TOKEN"}}"#).unwrap();
+        assert!(!format!("{order:?} {answer:?}").contains("TOKEN"));
+        assert_eq!(serde_json::to_string(&(order, answer)).unwrap().matches("TOKEN").count(), 2);
     }
 }

@@ -12,7 +12,7 @@ use node::report::quotas::{NewLimit, QuotaOrder, Subject};
 use node::report::size::Size;
 use node::report::snapshots::SnapshotOrder;
 use node::report::tenancies::{self, Standing, TenancyList, TenancyOrder, TenancyStatus};
-use node::report::volumes::{DriverPart, DriverReport, VolumeAnswer, VolumeOrder};
+use node::report::volumes::{DriverPart, DriverReport, Secret, VolumeAnswer, VolumeOrder};
 use rustix::fs::{FlockOperation, flock};
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt;
@@ -263,7 +263,7 @@ impl Daemon for Link {
 
     fn settings(&self) -> Result<BTreeMap<String, String>> {
         match self.order(VolumeOrder::Settings)? {
-            Answer::Volumes(VolumeAnswer::Settings(settings)) => Ok(settings),
+            Answer::Volumes(VolumeAnswer::Settings(Secret(settings))) => Ok(settings),
             other => Err(strange(&other)),
         }
     }
@@ -272,7 +272,7 @@ impl Daemon for Link {
         if self.setting(key)?.as_deref() == value {
             return Ok(());
         }
-        self.order(VolumeOrder::Set(key.into(), value.map(String::from))).map(drop)
+        self.order(VolumeOrder::Set(key.into(), Secret(value.map(String::from)))).map(drop)
     }
 
     fn event(&self, is_bad: bool, text: &str) {
