@@ -608,6 +608,16 @@ mod tests {
     }
 
     #[test]
+    fn writes_wait_for_an_absent_current_copy() {
+        let mut config = three();
+        config.nodes.get_mut(&NodeId(2)).unwrap().up = false;
+        let waiting = assess(&view(config.clone()), &facts()).writes_accepted;
+        assert!(waiting.level == Level::Warning && waiting.text.contains("copies on n2"), "{waiting:?}");
+        node_down(&mut config, 2);
+        assert_eq!(assess(&view(config), &facts()).writes_accepted.text, "yes");
+    }
+
+    #[test]
     fn status_advises_on_a_failed_last_copy() {
         let mut config = three();
         config.disks.get_mut(&DiskId(1)).unwrap().health = DiskHealth::Failed;

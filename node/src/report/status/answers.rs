@@ -67,6 +67,17 @@ pub(super) fn writes_accepted(view: &View, lost: &[MirrorId], facts: &Facts) -> 
     if !lost.is_empty() {
         return answer(Level::Bad, format!("not to {} of {} mirrors: those writes wait", lost.len(), view.config.mirrors.len()));
     }
+    let config = &view.config;
+    let copies = config.mirrors.values().flat_map(|mirror| &mirror.members);
+    let away = copies.filter(|copy| copy.state == MemberState::InSync && !config.serves(copy.disk));
+    let awaited =
+        list(BTreeSet::from_iter(away.filter_map(|copy| config.node_of(copy.disk)).map(|node| node_name(config, node))));
+    if !awaited.is_empty() {
+        return answer(
+            Level::Warning,
+            format!("in a moment: some reads and writes wait for the copies on {awaited}, or until the cluster gives these up"),
+        );
+    }
     if view.recovered < Layer::Sld {
         let done = if view.recovered == Layer::None { "nothing" } else { layer_name(view.recovered) };
         return answer(Level::Warning, format!("in a moment: epoch {} is recovering (done so far: {done})", view.config.epoch.0));
