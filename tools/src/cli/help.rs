@@ -165,7 +165,9 @@ pub(super) fn command() -> Command {
 /// `above` holds the names of the commands above this one, each followed by a space.
 fn with_examples(command: Command, above: &str) -> Command {
     let path = format!("{above}{} ", command.get_name());
-    let own = EXAMPLES.iter().filter(|(line, _)| format!("{line} ").starts_with(&path));
+    // Each start of the program compares each command with each example, so the comparison allocates nothing.
+    let name = path.trim_end();
+    let own = EXAMPLES.iter().filter(|(line, _)| *line == name || line.starts_with(&path));
     let width = own.clone().map(|(line, _)| line.len()).max();
     let command = command.mut_subcommands(|below| with_examples(below, &path));
     let Some(width) = width else { return command };
