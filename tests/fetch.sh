@@ -9,14 +9,17 @@
 #   old-kernel   DIR/old-kernel.deb, Linux 6.1 of Debian 12
 set -euo pipefail
 [ $# = 2 ] || { echo "usage: $0 criu|redis-tests|kv-clients|engines|old-kernel DIR" >&2; exit 2; }
-dir=$(realpath -m "$2") work=$(mktemp -d)
+mkdir -p "$2"
+# A result appears by a rename, so an interruption leaves no half of it.
+dir=$(realpath "$2")
+work=$(mktemp -d "$dir/fetch.XXXX")
 trap 'rm -rf "$work"' EXIT
 # shellcheck disable=SC2016
 mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sort -u | head -n 1)
 
 # from TYPE SUITE ARGUMENT...: runs apt-get on one suite, as if no package were installed.
 from() {
-    mkdir -p "$work/lists/partial" "$work/archives/partial" "$dir"
+    mkdir -p "$work/lists/partial" "$work/archives/partial"
     touch "$work/status"
     echo "$1 [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $2 main" >"$work/sources.list"
     printf '%s;\n' "Dir::Etc::sourcelist \"$work/sources.list\"" 'Dir::Etc::sourceparts "-"' "Dir::State \"$work\"" \
@@ -36,14 +39,14 @@ case $1 in
     redis-tests)
         from deb-src bookworm source redis
         dpkg-source --no-check -x "$work"/redis_*.dsc "$work/redis" >/dev/null
-        mkdir -p "$dir/redis-tests"
-        cp -r "$work/redis/tests" "$dir/redis-tests" ;;
+        mkdir "$work/redis-tests"
+        mv "$work/redis/tests" "$work/redis-tests"
+        mv -T "$work/redis-tests" "$dir/redis-tests" ;;
     kv-clients)
         python3 -m pip install -q --target "$work/clients/python" redis==8.2.1 Django==5.2.20 django-redis==7.0.0 \
             Flask-Session==0.8.0 limits==5.8.0
         npm install --silent --ignore-scripts --prefix "$work/clients" redis@6.4.0 ioredis@6.2.0 connect-redis@9.0.0 \
             express-session@1.19.0 rate-limiter-flexible@11.7.1 redlock@4.2.0
-        mkdir -p "$dir"
         mv -T "$work/clients" "$dir/kv-clients" ;;
     engines)
         command -v micromamba >/dev/null || { echo "$0: Debian lacks Kubernetes; install micromamba, which gets it from conda-forge" >&2; exit 1; }
