@@ -62,7 +62,7 @@ fn aborted_mounts_release_files_and_locks() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: takes much processor time"]
 fn checks_beside_programs_find_no_damage() {
     let (cluster, stop) = (RealCluster::up(&Options::default()), AtomicBool::new(false));
     let work =

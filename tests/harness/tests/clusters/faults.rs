@@ -136,7 +136,7 @@ fn repaired_disks_are_used_again() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: takes much processor time"]
 fn a_log_replay_delays_no_other_node() {
     const BLOCKS: u64 = 48 * 1024;
     let (disk, cluster) = cluster_with_bad_disk();

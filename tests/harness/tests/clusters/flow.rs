@@ -68,7 +68,7 @@ fn a_slow_network_only_slows_programs() {
 
 /// The new disk is so slow that it cannot read its copy within one epoch.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: takes much processor time"]
 fn a_drain_ends_despite_frequent_epochs() {
     let dir = tempfile::tempdir().expect("a directory");
     let image = dir.path().join("image");

@@ -57,7 +57,7 @@ fn lost_leader_is_replaced_under_load() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: takes much processor time"]
 fn lost_first_node_is_replaced() {
     replace(|_| 1);
 }

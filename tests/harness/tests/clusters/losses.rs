@@ -138,7 +138,7 @@ fn a_stop_needs_root() {
 
 /// The link needs more than 25 s for the file.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: takes much processor time"]
 fn a_stop_waits_for_a_slow_network() {
     let cluster = RealCluster::up(&Options { netns: true, ..Options::default() });
     cluster.dev(&["slow", "3", "--mbit", "20"]);

@@ -36,7 +36,7 @@ fn a_repeated_growth_counts_once() {
 }
 
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: takes much processor time"]
 fn nodes_share_the_last_region() {
     let cluster = RealCluster::up(&Options::default());
     pulsar(&cluster, 1, &["mkfs", "small", "--size", "64M"]);

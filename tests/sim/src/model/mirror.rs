@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "takes a while"]
+    #[ignore = "long: has many states"]
     fn copies_keep_prefixes_of_three_groups() {
         check(MirrorModel { groups: 3, ..MODEL });
     }
