@@ -26,7 +26,7 @@ impl Mounted {
     fn new(count: usize) -> Option<Mounted> {
         let possible = nix::unistd::geteuid().is_root() && OpenOptions::new().read(true).write(true).open("/dev/fuse").is_ok();
         if !possible {
-            eprintln!("skipped: no right to mount");
+            eprintln!("NOT RUN: no right to mount");
             return None;
         }
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();

@@ -3,7 +3,6 @@
 # frozen and cut off, ROUNDS times each. Every committed row must be there, and two servers must never run at once.
 # needs: initdb pgbench psql python3 unshare setpriv
 # with a network
-# only in 'ci long'
 set -euo pipefail
 PATH=$PATH:$(ls -d /usr/lib/postgresql/*/bin 2>/dev/null | tail -n 1)
 cluster=$(dirname "$1") data=$1/db address=10.77.0.100 clients=4

@@ -4,7 +4,6 @@
 # operations, because fsx never unmaps after a mapped read. A longer run slows down, and fails at the kernel's limit of 65,530
 # mappings. The sizes match the original fsx.
 # needs: fsx
-# only in 'ci long'
 set -euo pipefail
 dir=$1 config=$(mktemp -d) ops=${OPS:-20000} seed=${SEED:-1}
 trap 'rm -rf "$config" "$dir/fsx-$$"*' EXIT

@@ -3,7 +3,6 @@
 # the owner. `tests/fetch.sh kv-clients target/tools` gets them.
 # needs: python3 node
 # with a network
-# only in 'ci long'
 set -euo pipefail
 clients=${KV_CLIENTS:-$(realpath "$(dirname "$0")/../../target/tools/kv-clients")}
 cluster=$(dirname "$1")

@@ -3,7 +3,6 @@
 # one node dies. Both survivors must then show each accepted message once, under the same UID.
 # needs: dovecot python3 unshare
 # with a network
-# only in 'ci long'
 set -euo pipefail
 page=$(realpath "$(dirname "$0")/../../docs/recipes.md")
 cluster=$(dirname "$1")

@@ -1,7 +1,6 @@
 #!/bin/bash
 # Watches a cluster of `pulsar dev up` with Prometheus, Chromium and commands: `PULSAR=PROGRAM monitoring.sh DIR1 DIR2 DIR3`.
 # needs: prometheus promtool chromium curl jq flock setpriv python3
-# only in 'ci long'
 set -Eeuo pipefail
 trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2' ERR
 rules=$(realpath "$(dirname "$0")/../../packaging/pulsar-alerts.yml")

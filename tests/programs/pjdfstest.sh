@@ -5,7 +5,6 @@
 # docs/semantics.md refers to version 0.2.2 (`cargo install --locked pjdfstest`). If the machine cannot mount images, NO_EXT4=1
 # skips the comparison.
 # needs: pjdfstest mkfs.ext4
-# only in 'ci long'
 set -euo pipefail
 dir=$1/pjdfstest-$$ work=$(mktemp -d)
 ext4=$work/ext4 other=$work/other

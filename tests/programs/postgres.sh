@@ -2,7 +2,6 @@
 # Runs PostgreSQL on a mount: `postgres.sh DIR…`. The directories must show the same tree. The script creates and fills a
 # database in the first one, and kills the server under load. It recovers and checks the database in the next one, and so on.
 # needs: initdb pgbench pg_ctl psql
-# only in 'ci long'
 set -euo pipefail
 seconds=${SECONDS_OF_LOAD:-4}
 PATH=$PATH:$(ls -d /usr/lib/postgresql/*/bin 2>/dev/null | tail -n 1)

@@ -3,7 +3,6 @@
 # the owner. They are Redis's own suite (`tests/fetch.sh redis-tests target/tools`), its tools, redis-py, and PHP's sessions.
 # needs: redis-cli redis-benchmark tclsh php python3
 # with a network
-# only in 'ci long'
 set -euo pipefail
 suite=${REDIS_TESTS:-$(realpath "$(dirname "$0")/../../target/tools/redis-tests")}
 cluster=$(dirname "$1") scratch=$(mktemp -d)

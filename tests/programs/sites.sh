@@ -2,7 +2,6 @@
 # Follows docs/replication.md with two clusters of one node, and keys that may only receive: `PULSAR=PROGRAM sites.sh DIR_A DIR_B`.
 # Site A is cut off in the middle of a run. B is promoted and writes, A returns, and the data goes back to A.
 # needs: sshd ssh ssh-keygen python3
-# only in 'ci long'
 set -Eeuo pipefail
 trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2' ERR
 A=$1/n1 B=$2/n1 dir_a=$1 dir_b=$2

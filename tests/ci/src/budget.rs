@@ -35,7 +35,7 @@ impl Work {
     fn of(step: &str) -> Work {
         match step {
             "build" | "clippy" => Work::Compiling,
-            "cluster" | "programs" => Work::Clusters,
+            "cluster" | "programs" | "packages" => Work::Clusters,
             _ => Work::Computing,
         }
     }
@@ -63,6 +63,12 @@ impl Times {
             Some(((words.next()?.into(), Vec::from_iter(words).join(" ")), cost))
         };
         Times(text.lines().filter_map(row).collect())
+    }
+
+    /// The rows that `other` lacks.
+    pub(crate) fn without(mut self, other: &Times) -> Times {
+        self.0.retain(|row, _| !other.0.contains_key(row));
+        self
     }
 
     /// Joins the costs of checks with the log of `timed-rustc.sh`, which divides the steps that compile by crate. A line of
@@ -146,7 +152,7 @@ impl fmt::Display for Times {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "# './ci renew' writes this file. The columns: processor seconds, seconds by the clock, step, and check or crate."
+            "# './ci' writes this file. The columns: processor seconds, seconds by the clock, step, and check or crate."
         )?;
         writeln!(f, "# The sum is {:.0} processor seconds.", self.sum())?;
         self.0

@@ -5,12 +5,14 @@
 use crate::budget::{Cost, Times};
 use crate::steps::Depth;
 use crate::supervisor::begin_session;
+use harness::NOT_RUN;
 use harness::cluster::clock;
 use std::fmt;
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 
 /// The number of real clusters that run at once, for each core.
@@ -21,6 +23,10 @@ const CLUSTERS_MAX: usize = 8;
 const CLUSTERS_SHARE: f64 = 0.75;
 /// The guess for a cluster test that the budget lacks.
 const NEW_CLUSTER: Cost = Cost { processor_s: 2.8, wall_s: 10.0 };
+/// The guess for a new check of `ci long`. Two of them leave no space for another cluster.
+const NEW_LONG: Cost = Cost { processor_s: 45.0, wall_s: 60.0 };
+/// The watcher hears of the running checks when none has ended for this long.
+const SILENCE_MAX: Duration = Duration::from_secs(120);
 /// The number of lines that a failure prints from the end of its log.
 const LINES_SHOWN: usize = 60;
 
@@ -55,9 +61,29 @@ pub(crate) struct Job {
     pub(crate) explores: bool,
 }
 
+impl Job {
+    pub(crate) fn expected(&self, known: &Times) -> Cost {
+        known.get(self.step, &self.name).unwrap_or(match self.depth {
+            Depth::Long => NEW_LONG,
+            _ if self.lane.has_clusters() => NEW_CLUSTER,
+            _ => Cost::default(),
+        })
+    }
+}
+
+impl fmt::Display for Job {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.step, self.name)
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Passed,
+    /// It has passed in an earlier run.
+    Earlier,
+    /// It has said that it cannot run on this machine.
+    Skipped,
     /// A test of real clusters failed, and then passed alone.
     Flaky,
     Finding,
@@ -68,18 +94,44 @@ pub(crate) struct Outcome {
     pub(crate) job: Job,
     pub(crate) verdict: Verdict,
     pub(crate) cost: Cost,
+    /// The reason of a skip, or the end of a failure's log.
+    pub(crate) why: String,
 }
 
+/// Follows a run.
+pub(crate) trait Watcher {
+    fn ended(&mut self, outcome: &Outcome);
+
+    /// No check has ended for a while.
+    fn waits(&mut self, _running: &[&str]) {}
+}
+
+/// Prints each outcome.
+pub(crate) struct Plain;
+
+impl Watcher for Plain {
+    fn ended(&mut self, outcome: &Outcome) {
+        println!("{outcome:#}");
+    }
+}
+
+/// `{:#}` adds the end of a failure's log.
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let verdict = match self.verdict {
-            Verdict::Passed => "ok",
+            Verdict::Passed | Verdict::Earlier => "ok",
+            Verdict::Skipped => "SKIPPED",
             Verdict::Flaky => "FLAKY",
             Verdict::Finding => "FINDING",
             Verdict::Failed => "FAILED",
         };
         let Cost { processor_s, wall_s } = self.cost;
-        write!(f, "{verdict:7} {wall_s:6.1} s {processor_s:6.1} processor s  {:8} {}", self.job.step, self.job.name)
+        write!(f, "{verdict:7} {wall_s:6.1} s {processor_s:6.1} processor s  {:8} {}", self.job.step, self.job.name)?;
+        match self.verdict {
+            Verdict::Skipped => write!(f, ": {}", self.why),
+            _ if f.alternate() => self.why.lines().try_for_each(|line| write!(f, "\n    {line}")),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -101,18 +153,18 @@ fn may_start((lane, load): Demand, running: &[Demand], cores: usize) -> bool {
     }
 }
 
-/// Runs all jobs, and prints a line for each. Only the jobs that did not pass leave their logs in `logs`. When the step `build`
+/// Runs all jobs. Only the jobs that did not pass leave their logs in `logs`. When the step `build`
 /// has passed, `built` lists the jobs that needed it.
 pub(crate) fn run(
     mut jobs: Vec<Job>,
     built: impl Fn() -> Result<Vec<Job>, String>,
     known: &Times,
     logs: &Path,
+    watcher: &mut dyn Watcher,
 ) -> Result<Vec<Outcome>, String> {
     let cores = std::thread::available_parallelism().map_or(2, usize::from);
     let queued = |job: Job| {
-        let guess = if job.lane.has_clusters() { NEW_CLUSTER } else { Cost::default() };
-        let cost = known.get(job.step, &job.name).unwrap_or(guess);
+        let cost = job.expected(known);
         // At the start, a test that runs alone waits for no other one.
         let length_s = match job.lane {
             Lane::Alone => f64::INFINITY,
@@ -122,6 +174,7 @@ pub(crate) fn run(
         (length_s, (job.lane, cost.processor_s / cost.wall_s.max(1.0)), job)
     };
     let (mut waiting, mut running, mut done) = (Vec::new(), Vec::new(), Vec::new());
+    let mut names = Vec::<String>::new();
     let (sender, ends) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
         loop {
@@ -132,13 +185,22 @@ pub(crate) fn run(
             while let Some(at) = waiting.iter().position(|(_, demand, _)| may_start(*demand, &running, cores)) {
                 let ((_, demand, job), sender) = (waiting.remove(at), sender.clone());
                 running.push(demand);
+                names.push(job.to_string());
                 scope.spawn(move || _ = sender.send((demand, attempt(job, logs, ""))));
             }
             if running.is_empty() {
                 return Ok(done);
             }
-            let (demand, outcome) = ends.recv().map_err(|error| error.to_string())?;
+            let (demand, outcome) = match ends.recv_timeout(SILENCE_MAX) {
+                Err(RecvTimeoutError::Timeout) => {
+                    watcher.waits(&Vec::from_iter(names.iter().map(String::as_str)));
+                    continue;
+                }
+                end => end.map_err(|error| error.to_string())?,
+            };
             running.iter().position(|other| *other == demand).map(|at| running.remove(at));
+            names.retain(|name| *name != outcome.job.to_string());
+            watcher.ended(&outcome);
             match (outcome.job.step, outcome.verdict) {
                 ("build", Verdict::Passed) => jobs = built()?,
                 ("build", _) => waiting.clear(),
@@ -155,6 +217,7 @@ pub(crate) fn repeat(outcome: Outcome, logs: &Path) -> Outcome {
         return outcome;
     }
     let again = attempt(outcome.job, logs, ".again");
+    Plain.ended(&again);
     Outcome { verdict: if again.verdict == Verdict::Passed { Verdict::Flaky } else { Verdict::Failed }, ..again }
 }
 
@@ -162,25 +225,31 @@ fn attempt(job: Job, logs: &Path, suffix: &str) -> Outcome {
     let name = format!("{}-{}", job.step, job.name).replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
     let (begun, logs) = (clock(), logs.join(name + suffix));
     let ended = execute(&job, &logs);
-    let verdict = match (&ended, job.explores) {
-        (Ok((true, _)), _) => Verdict::Passed,
-        (_, true) => Verdict::Finding,
-        (_, false) => Verdict::Failed,
-    };
+    let output = fs::read(logs.join("output")).unwrap_or_default();
+    let (verdict, mut why) = judge(matches!(ended, Ok((true, _))), job.explores, &String::from_utf8_lossy(&output));
     let processor_s = ended.as_ref().map_or(0.0, |(_, processor_s)| *processor_s);
-    let outcome = Outcome { job, verdict, cost: Cost { processor_s, wall_s: clock().saturating_sub(begun).as_secs_f64() } };
-    if verdict == Verdict::Passed {
+    let cost = Cost { processor_s, wall_s: clock().saturating_sub(begun).as_secs_f64() };
+    if matches!(verdict, Verdict::Passed | Verdict::Skipped) {
         let _ = fs::remove_dir_all(logs);
-        println!("{outcome}");
     } else {
-        let text = fs::read(logs.join("output")).unwrap_or_default();
-        let text = String::from_utf8_lossy(&text);
-        let lines: Vec<&str> = text.lines().collect();
-        let why = ended.err().map(|error| format!("{error}; ")).unwrap_or_default();
-        let end = lines[lines.len().saturating_sub(LINES_SHOWN)..].join("\n    ");
-        println!("{outcome}\n    {end}\n    {why}all logs are in {}", logs.display());
+        why +=
+            &format!("\n{}all logs are in {}", ended.err().map(|error| format!("{error}; ")).unwrap_or_default(), logs.display());
     }
-    outcome
+    Outcome { job, verdict, cost, why }
+}
+
+/// A test cannot skip itself at run time, so it succeeds and prints the reason.
+fn judge(has_succeeded: bool, explores: bool, output: &str) -> (Verdict, String) {
+    let lines = Vec::from_iter(output.lines());
+    if !has_succeeded {
+        return (
+            if explores { Verdict::Finding } else { Verdict::Failed },
+            lines[lines.len().saturating_sub(LINES_SHOWN)..].join("\n"),
+        );
+    }
+    let mut reasons = Vec::from_iter(lines.iter().filter_map(|line| Some(line.split_once(NOT_RUN)?.1)));
+    reasons.dedup();
+    (if reasons.is_empty() { Verdict::Passed } else { Verdict::Skipped }, reasons.join("; "))
 }
 
 /// Returns whether the job passed, and its processor seconds.
@@ -213,6 +282,13 @@ mod tests {
     fn waiting_clusters_leave_space_for_more() {
         let admitted = |load| (0..).take_while(|n| may_start((Lane::Cluster, load), &vec![(Lane::Cluster, load); *n], 2)).count();
         assert_eq!([0.05, 0.35, 0.7, 1.9].map(admitted), [6, 4, 2, 1]);
+    }
+
+    #[test]
+    fn a_skipped_check_has_not_passed() {
+        let output = format!("running 1 test\ntest a ... {NOT_RUN}criu is not installed\nok\n");
+        assert_eq!(judge(true, false, &output), (Verdict::Skipped, "criu is not installed".into()));
+        assert_eq!([judge(false, false, &output).0, judge(true, false, "ok\n").0], [Verdict::Failed, Verdict::Passed]);
     }
 
     #[test]

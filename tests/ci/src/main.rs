@@ -1,32 +1,43 @@
 //! Runs the checks of the project. The script `ci` at the top of the checkout installs what they need, builds what real clusters
 //! need, and starts this program. It passes its options for cargo after `--`.
 //!
-//! The last line is `N passed, N failed`. The program fails if any check did. It installs nothing. Before it runs anything,
-//! it reports what is missing. With PULSAR_TEST_ALL set, a program that is not installed is a failure.
+//! The last line is `N passed, N failed`. The program fails if any check did. A check that cannot run on this machine counts
+//! as neither, and the lines above name it. With PULSAR_TEST_ALL set, a missing program that the script installs is a failure.
 
 mod budget;
 mod jobs;
+mod journal;
+mod long;
 mod machine;
+mod progress;
 mod seeds;
+mod source;
 mod steps;
 mod supervisor;
 
 use budget::{GROWTH_MAX, Times};
 use harness::cluster::{clock, logs};
 use jobs::{Outcome, Verdict};
+use journal::Reuse;
+use long::Long;
 use std::fs;
 use std::path::Path;
 use std::process::{Command, ExitCode};
-use steps::{Depth, Plan, STEPS};
+use steps::{Depth, PACKAGES, Plan, STEPS};
 
 const BUDGET: &str = "tests/ci/budget.txt";
+/// The costs of the checks that only `ci long` has. They decide the order, and how many clusters run at once.
+const LONG_COSTS: &str = "tests/ci/long.txt";
 const USAGE: &str = "\
-usage: ci [quick | long] [STEP…] [--only TEXT]…
+usage: ci [quick | long [--afresh | --after-mend]] [STEP…] [--only TEXT]…
 
   ci            all checks that a change must pass
   ci test TEXT  the tests of real clusters whose names contain the text, after an incremental build
   ci quick      formatting, lints, unit tests, a few seeds and a few real clusters, after an incremental build
-  ci long       all of 'ci', and the checks that take long and rarely find anything
+  ci long       all of 'ci', and the checks that take long and rarely find anything. It skips those that have passed on
+                the same source, so it continues after an interruption
+  --afresh      skip no check
+  --after-mend  also skip the checks that have passed on an earlier source
   ci renew      all of 'ci' with a new build, whose times become the budget
   --only TEXT   only the checks whose names contain one of the texts
 
@@ -38,15 +49,27 @@ fn usage() -> String {
 
 fn parse(mut args: impl Iterator<Item = String>) -> Result<Plan, String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap_or(Path::new(".")).to_owned();
-    let mut plan = Plan { root, depth: Depth::Full, steps: Vec::new(), only: Vec::new(), repeats: true, cargo: Vec::new() };
+    let mut plan =
+        Plan { root, depth: Depth::Full, steps: Vec::new(), only: Vec::new(), repeats: true, reuse: None, cargo: Vec::new() };
+    let mut reuse = None;
     while let Some(arg) = args.next() {
         match &*arg {
             "quick" => plan.depth = Depth::Quick,
-            "long" => plan.depth = Depth::Long,
+            "long" => plan = Plan { depth: Depth::Long, reuse: Some(Reuse::SameSource), ..plan },
+            "--afresh" | "--after-mend" => {
+                if reuse.replace(if arg == "--afresh" { Reuse::Nothing } else { Reuse::AnySource }).is_some() {
+                    return Err("give only one of --afresh and --after-mend".into());
+                }
+            }
             "test" | "--only" => {
                 plan.only.push(args.next().filter(|text| text != "--").ok_or(format!("{arg} needs a part of a name"))?);
                 if arg == "test" {
-                    plan = Plan { depth: Depth::Long, steps: vec!["cluster".into(), "programs".into()], repeats: false, ..plan };
+                    plan = Plan {
+                        depth: Depth::Long,
+                        steps: ["cluster", "programs", PACKAGES].map(String::from).into(),
+                        repeats: false,
+                        ..plan
+                    };
                 }
             }
             "--" => plan.cargo.extend(&mut args),
@@ -54,7 +77,10 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Plan, String> {
             _ => return Err(format!("there is no step {arg}")),
         }
     }
-    Ok(plan)
+    if reuse.is_some() && plan.reuse.is_none() {
+        return Err("only 'ci long' has --afresh and --after-mend".into());
+    }
+    Ok(Plan { reuse: reuse.or(plan.reuse), ..plan })
 }
 
 fn main() -> ExitCode {
@@ -87,42 +113,63 @@ fn main() -> ExitCode {
 
 /// Runs the checks, and returns whether all have passed.
 fn check(plan: &Plan) -> Result<bool, String> {
-    let (begun, logs, left_out) = (clock(), logs(), machine::left_out(plan));
-    left_out.iter().for_each(|what| println!("NOT RUN: {what}"));
+    let begun = clock();
     machine::check(plan)?;
+    let read = |file| fs::read_to_string(plan.root.join(file)).unwrap_or_default();
+    let (budget, known) = (Times::parse(&read(BUDGET)), Times::parse(&(read(LONG_COSTS) + &read(BUDGET))));
+    let dir = logs().with_file_name("ci-long");
+    let long = plan.reuse.map(|reuse| Long::open(plan, reuse, &known, &dir)).transpose();
+    let mut long = long.map_err(|error| format!("{}: {error}", dir.display()))?;
+    let logs = long.as_ref().map_or_else(logs, |long| long.logs.clone());
     let _ = fs::remove_dir_all(&logs);
     fs::create_dir_all(&logs).map_err(|error| format!("cannot create {}: {error}", logs.display()))?;
-    let budget = Times::parse(&fs::read_to_string(plan.root.join(BUDGET)).unwrap_or_default());
-    let mut outcomes = jobs::run(plan.first_jobs()?, || plan.later_jobs(), &budget, &logs)?;
-    if plan.repeats {
-        outcomes = outcomes.into_iter().map(|outcome| jobs::repeat(outcome, &logs)).collect();
-    }
+    let outcomes = match &mut long {
+        Some(long) => long.run()?,
+        None => {
+            let outcomes = jobs::run(plan.first_jobs()?, || plan.later_jobs(), &known, &logs, &mut jobs::Plain)?;
+            outcomes.into_iter().map(|outcome| if plan.repeats { jobs::repeat(outcome, &logs) } else { outcome }).collect()
+        }
+    };
     if outcomes.iter().all(|outcome| outcome.job.step == "build" && outcome.verdict == Verdict::Passed) && plan.steps != ["build"]
     {
         return Err(format!("no check has '{}' in its name", plan.only.join("' or '")));
     }
-    let compilers = std::env::var_os("PULSAR_TIMES").and_then(|log| fs::read_to_string(log).ok()).unwrap_or_default();
-    let times = |depth| {
-        let checks = outcomes.iter().filter(|outcome| outcome.job.depth <= depth);
-        Times::of_run(checks.map(|outcome| (outcome.job.step, &*outcome.job.name, outcome.cost)), &compilers)
-    };
-    summarise(&outcomes, &times(Depth::Long));
-    let mut has_grown = false;
-    if plan.is_whole() {
-        let (times, file) = (times(Depth::Full), logs.join("times.txt"));
-        fs::write(&file, times.to_string()).map_err(|error| format!("cannot write {}: {error}", file.display()))?;
-        has_grown = !keeps_budget(&times, &budget);
-    }
-    outcomes.iter().filter(|outcome| outcome.verdict != Verdict::Passed).for_each(|outcome| println!("{outcome}"));
-    left_out.iter().for_each(|what| println!("NOT RUN: {what}"));
+    let has_grown = !account(plan, &outcomes, &budget, &logs)?;
+    let is_notable = |outcome: &&Outcome| !matches!(outcome.verdict, Verdict::Passed | Verdict::Earlier);
+    outcomes.iter().filter(is_notable).for_each(|outcome| println!("{outcome}"));
+    let has_changed = long.is_some_and(|mut long| !long.summarise(&outcomes));
     println!("logs: {}; the checks took {} s", logs.display(), clock().saturating_sub(begun).as_secs());
     // A test that fails now and then is a bug, and so is a broken budget. Neither must block other work, but neither must stay.
     let is_strict = plan.depth == Depth::Long;
     let count = |verdict| outcomes.iter().filter(|outcome| outcome.verdict == verdict).count();
     let failed = count(Verdict::Failed) + if is_strict { count(Verdict::Flaky) } else { 0 };
-    let (passed, failed) = (outcomes.len() - failed, failed + usize::from(is_strict && has_grown));
+    let passed = outcomes.len() - failed - count(Verdict::Skipped);
+    let failed = failed + usize::from(is_strict && has_grown) + usize::from(has_changed);
     println!("{passed} passed, {failed} failed");
     Ok(failed == 0)
+}
+
+/// Prints the costs, and writes those of a whole run into `logs`. Returns whether they keep the budget.
+fn account(plan: &Plan, outcomes: &[Outcome], budget: &Times, logs: &Path) -> Result<bool, String> {
+    let compilers = std::env::var_os("PULSAR_TIMES").and_then(|log| fs::read_to_string(log).ok()).unwrap_or_default();
+    let times = |depth| {
+        let checks = outcomes.iter().filter(|outcome| outcome.job.depth <= depth);
+        Times::of_run(checks.map(|outcome| (outcome.job.step, &*outcome.job.name, outcome.cost)), &compilers)
+    };
+    summarise(outcomes, &times(Depth::Long));
+    if !plan.is_whole() {
+        return Ok(true);
+    }
+    let write = |name, times: &Times| {
+        let file = logs.join(name);
+        fs::write(&file, times.to_string()).map_err(|error| format!("cannot write {}: {error}", file.display()))
+    };
+    let usual = times(Depth::Full);
+    write("times.txt", &usual)?;
+    if plan.depth == Depth::Long {
+        write("long.txt", &times(Depth::Long).without(&usual))?;
+    }
+    Ok(keeps_budget(&usual, budget))
 }
 
 fn summarise(outcomes: &[Outcome], times: &Times) {

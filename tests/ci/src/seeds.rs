@@ -6,29 +6,29 @@ use std::process::Command;
 
 /// The options, the first seed, and the number of seeds in `ci quick`, `ci` and `ci long`.
 const FIXED: [(&str, u64, [u64; 3]); 24] = [
-    ("", 1, [4, 5, 60]),
+    ("", 1, [4, 4, 60]),
     ("--nodes 5", 1, [1, 1, 30]),
-    ("--nodes 4 --reserved", 1, [1, 2, 20]),
+    ("--nodes 4 --reserved", 1, [1, 1, 20]),
     ("--mode lasting", 101, [1, 3, 60]),
     ("--mode lasting --nodes 5", 201, [0, 1, 20]),
-    ("--steps 200 --faults none", 1, [0, 3, 20]),
+    ("--steps 200 --faults none", 1, [0, 1, 20]),
     ("--steps 150 --faults none --mode exact", 1, [1, 6, 20]),
     ("--steps 150 --faults none --mode exact --nodes 1", 21, [0, 3, 10]),
     ("--steps 150 --faults none --mode exact --nodes 2", 31, [0, 3, 10]),
     ("--steps 150 --faults none --mode exact --nodes 4", 41, [0, 2, 6]),
     ("--mode exact --nodes 4", 1, [0, 3, 6]),
-    ("--mode services --steps 30", 1, [2, 4, 300]),
-    ("--mode services --steps 30 --nodes 5", 501, [0, 2, 60]),
-    ("--mode stores --steps 30", 1, [2, 3, 200]),
-    ("--mode troupes --steps 20", 1, [1, 3, 200]),
-    ("--mode snapshots --steps 25", 1, [1, 4, 100]),
+    ("--mode services --steps 30", 1, [2, 2, 100]),
+    ("--mode services --steps 30 --nodes 5", 501, [0, 1, 20]),
+    ("--mode stores --steps 30", 1, [2, 3, 80]),
+    ("--mode troupes --steps 20", 1, [1, 2, 60]),
+    ("--mode snapshots --steps 25", 1, [1, 2, 60]),
     ("--mode snapshots --steps 60 --nodes 5", 201, [0, 0, 20]),
-    ("--mode absences --steps 4", 1, [3, 6, 200]),
+    ("--mode absences --steps 4", 1, [3, 6, 150]),
     ("--mode absences --steps 4 --reserved", 301, [0, 2, 60]),
     ("--mode absences --steps 4 --nodes 5", 501, [0, 0, 60]),
-    ("--mode tenancies --steps 4", 1, [1, 3, 200]),
+    ("--mode tenancies --steps 4", 1, [1, 3, 100]),
     ("--mode linear", 1, [2, 2, 30]),
-    ("--mode linear --faults none", 1, [0, 3, 20]),
+    ("--mode linear --faults none", 1, [0, 1, 15]),
     ("--mode linear --nodes 5", 1, [0, 1, 10]),
 ];
 
@@ -53,7 +53,7 @@ const REGRESSIONS: [&str; 16] = [
 ];
 
 /// Like `FIXED`. The first seed is added to that of the commit.
-const FRESH: [(&str, u64, [u64; 3]); 2] = [("--steps 150", 0, [0, 2, 30]), ("--nodes 5", 1000, [0, 1, 15])];
+const FRESH: [(&str, u64, [u64; 3]); 2] = [("--steps 150", 0, [0, 1, 15]), ("--nodes 5", 1000, [0, 1, 8])];
 
 /// These take long. The single seeds have each found a bug.
 const LONG: [&str; 8] = [
@@ -78,15 +78,17 @@ pub(crate) struct Run {
     pub(crate) explores: bool,
 }
 
-/// `ci long` has the very runs of `ci` beside its own, so that it can compare their cost with the budget.
+/// `ci long` has the very runs of `ci` beside its own, so that it can compare their cost with the budget. `PULSAR_SEED_FACTOR`
+/// multiplies its numbers of seeds.
 pub(crate) fn runs(root: &Path, depth: Depth) -> Vec<Run> {
     let fixed = |args: String, depth| Run { name: format!("sim {}", args.trim_end()), args, depth, explores: false };
+    let factor = u64::from(harness::size("PULSAR_SEED_FACTOR", 1));
     let mut runs = Vec::from_iter(REGRESSIONS.map(|args| fixed(args.into(), Depth::Full)));
     runs.extend(LONG.map(|args| fixed(args.into(), Depth::Long)));
     for (table, commit) in [(&FIXED[..], None), (&FRESH[..], Some(seed_of_commit(root)))] {
         for &(options, first, [quick, full, long]) in table {
             let usual = if depth == Depth::Quick { (Depth::Quick, 0..quick) } else { (Depth::Full, 0..full) };
-            for (depth, seeds) in [usual, (Depth::Long, full..long)].into_iter().filter(|(_, seeds)| !seeds.is_empty()) {
+            for (depth, seeds) in [usual, (Depth::Long, full..long * factor)].into_iter().filter(|(_, seeds)| !seeds.is_empty()) {
                 let args = |base| format!("--seeds {}..{} {options}", base + first + seeds.start, base + first + seeds.end);
                 runs.push(match commit {
                     None => fixed(args(0), depth),

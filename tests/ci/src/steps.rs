@@ -5,13 +5,15 @@
 //! reasons run only by hand.
 
 use crate::jobs::{Job, Lane};
+use crate::journal::Reuse;
 use crate::seeds;
+use harness::NOT_RUN;
 use harness::sys::is_installed;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-pub(crate) const STEPS: [(&str, &str); 11] = [
+pub(crate) const STEPS: [(&str, &str); 12] = [
     ("build", "the programs and the tests"),
     ("fmt", "formatting"),
     ("clippy", "lints"),
@@ -23,14 +25,22 @@ pub(crate) const STEPS: [(&str, &str); 11] = [
     ("model", "model checks"),
     ("cluster", "real clusters"),
     ("programs", "real programs"),
+    (PACKAGES, "the files of a release; only 'ci long packages' has this step"),
 ];
 
+/// Its builds take an hour, so it runs only by name.
+pub(crate) const PACKAGES: &str = "packages";
 /// The program with the tests of real clusters. The script `ci` has built it.
 const CLUSTERS: &str = "clusters";
 /// Real clusters have limits of their own. This one ends a test that cannot even fail.
 const CLUSTER_LIMIT: Duration = Duration::from_secs(420);
 /// Checks that compute get only the time that the clusters leave.
 const LIMIT: Duration = Duration::from_secs(3600);
+/// In `ci long`, booted machines can take all that time for an hour.
+const LONG_LIMIT: Duration = Duration::from_secs(4 * 3600);
+const CLIPPY: &str = "clippy -q --workspace --all-targets -- -D warnings";
+/// Fails if its arguments fail or print anything.
+const SILENT: &str = r#"said=$("$@" 2>&1) && [ -z "$said" ] || { echo "$said"; exit 1; }"#;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Depth {
@@ -49,6 +59,8 @@ pub(crate) struct Plan {
     pub(crate) only: Vec<String>,
     /// Whether a failed test of real clusters runs again.
     pub(crate) repeats: bool,
+    /// Which results of earlier runs count. Only `ci long` records any.
+    pub(crate) reuse: Option<Reuse>,
     /// The options of each build. Other options, or a choice of packages, would compile the libraries again.
     pub(crate) cargo: Vec<String>,
 }
@@ -63,11 +75,11 @@ struct Suite {
 
 impl Plan {
     fn wants(&self, step: &str) -> bool {
-        self.steps.is_empty() || self.steps.iter().any(|wanted| wanted == step)
+        self.steps.is_empty() && step != PACKAGES || self.steps.iter().any(|wanted| wanted == step)
     }
 
     pub(crate) fn has_clusters(&self) -> bool {
-        self.wants("cluster") || self.wants("programs")
+        ["cluster", "programs", PACKAGES].iter().any(|step| self.wants(step))
     }
 
     /// Whether it has all checks of `ci`.
@@ -75,29 +87,52 @@ impl Plan {
         self.depth >= Depth::Full && self.steps.is_empty() && self.only.is_empty()
     }
 
+    /// Whether the step `clippy` takes its lints from the build (`compile.sh`). An incremental build has none.
+    fn has_lints_in_build(&self) -> bool {
+        self.wants("clippy") && self.depth != Depth::Quick
+    }
+
     /// The targets that the script has not built, as options of cargo.
     fn targets(&self) -> String {
+        if self.has_lints_in_build() {
+            return " --bins --tests --examples".into();
+        }
         let wants = |steps: [&str; 3]| steps.iter().any(|step| self.wants(step));
         let sim = if wants(["build", "sim", "planted"]) { " --bin sim" } else { "" };
         format!("{sim}{}", if wants(["build", "unit", "model"]) { " --tests" } else { "" })
     }
 
+    /// The job that builds all others.
+    pub(crate) fn build(&self) -> Job {
+        let own = if self.targets().contains("--bins") { "" } else { " --bin pulsar" };
+        self.cargo("build", Depth::Quick, &format!("build --workspace{own}{}", self.targets()))
+    }
+
     /// The jobs that can begin at once. One of them builds the others.
     pub(crate) fn first_jobs(&self) -> Result<Vec<Job>, String> {
+        let mut jobs = self.early_jobs()?;
+        if self.targets().is_empty() {
+            jobs.extend(self.later_jobs()?);
+        } else {
+            jobs.push(self.build());
+        }
+        Ok(jobs)
+    }
+
+    /// The jobs that need only the script's build.
+    pub(crate) fn early_jobs(&self) -> Result<Vec<Job>, String> {
         let tool = |step, depth, args| job(step, depth, format!("cargo {args}"), command("cargo", args, &self.root));
-        let mut jobs = vec![tool("fmt", Depth::Quick, "fmt --all --check")];
-        jobs.extend(is_installed("cargo-deny").then(|| tool("deny", Depth::Full, "deny --locked check bans licenses sources")));
+        let mut deny = tool("deny", Depth::Full, "deny --locked check bans licenses sources");
+        if !is_installed("cargo-deny") {
+            deny.command = command("echo", &format!("{NOT_RUN}cargo-deny is not installed; './ci long' builds it"), &self.root);
+        }
+        let mut jobs = vec![tool("fmt", Depth::Quick, "fmt --all --check"), deny];
         if self.has_clusters() {
             for suite in self.suites(&format!("--test {CLUSTERS}"))? {
                 jobs.extend(suite.jobs()?);
             }
         }
-        let mut jobs = self.chosen(jobs);
-        match &*self.targets() {
-            "" => jobs.extend(self.later_jobs()?),
-            targets => jobs.push(self.cargo("build", Depth::Quick, &format!("build --workspace{targets}"))),
-        }
-        Ok(jobs)
+        Ok(self.chosen(jobs))
     }
 
     /// The jobs that wait for the build.
@@ -106,13 +141,15 @@ impl Plan {
         let rare = |step: &str| if self.steps.iter().any(|wanted| wanted == step) { Depth::Quick } else { Depth::Long };
         let sim = PathBuf::from(std::env::var_os("PULSAR_PROGRAMS").ok_or("start this program with './ci'")?).join("sim");
         let mut jobs = vec![
-            self.cargo("clippy", Depth::Quick, "clippy -q --workspace --all-targets -- -D warnings"),
+            // It also sees the libraries as they are without their tests.
+            self.cargo("clippy", if self.has_lints_in_build() { Depth::Long } else { Depth::Quick }, CLIPPY),
             // The workspace unites the features of all crates, but `cargo install` does not.
             self.cargo("clippy", Depth::Long, "check -q --package pulsar-tools"),
             self.cargo("doc", rare("doc"), "doc -q --workspace --no-deps"),
             self.cargo("doc", rare("doc"), "test -q --workspace --doc"),
             job("planted", rare("planted"), "sim --planted".into(), command(&sim, "--planted", &self.root)),
         ];
+        jobs.extend(self.has_lints_in_build().then(|| self.warnings()));
         for run in seeds::runs(&self.root, self.depth) {
             jobs.push(Job { explores: run.explores, ..job("sim", run.depth, run.name, command(&sim, &run.args, &self.root)) });
         }
@@ -124,9 +161,21 @@ impl Plan {
         Ok(self.chosen(jobs))
     }
 
+    /// Cargo remembers the warnings of a build, and repeats them.
+    fn warnings(&self) -> Job {
+        let build = self.cargo("clippy", Depth::Full, &format!("build -q --workspace{}", self.targets()));
+        let mut silent = command("sh", "-c", &self.root);
+        silent.args([SILENT, "-", "cargo"]).args(build.command.get_args());
+        silent.envs(build.command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        Job { name: "the build has no warnings".into(), command: silent, ..build }
+    }
+
     fn chosen(&self, mut jobs: Vec<Job>) -> Vec<Job> {
         let is_named = |job: &Job| self.only.is_empty() || self.only.iter().any(|text| job.name.contains(text));
         jobs.retain(|job| job.depth <= self.depth && self.wants(job.step) && is_named(job));
+        for job in jobs.iter_mut().filter(|job| self.reuse.is_some() && matches!(job.lane, Lane::Cargo | Lane::Compute)) {
+            job.limit = LONG_LIMIT;
+        }
         jobs
     }
 
@@ -169,7 +218,11 @@ impl Suite {
                 let step = if test.starts_with("model::") { "model" } else { "unit" };
                 return Some(job(step, depth, format!("{} {test}", self.name), command));
             }
-            let step = if test.starts_with("programs::") { "programs" } else { "cluster" };
+            let step = match test.split("::").next() {
+                Some("programs") => "programs",
+                Some(PACKAGES) if depth == Depth::Long => PACKAGES,
+                _ => "cluster",
+            };
             let lane = if reason.is_some_and(|reason| reason.contains("alone")) { Lane::Alone } else { Lane::Cluster };
             let limit = if depth == Depth::Long { LIMIT } else { CLUSTER_LIMIT };
             Some(Job { lane, limit, ..job(step, depth, test, command) })

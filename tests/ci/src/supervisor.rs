@@ -72,6 +72,29 @@ pub(crate) fn begin_session(yields: bool) -> io::Result<()> {
     Ok(())
 }
 
+/// Removes the directory of an earlier run whose supervisors were killed, with all that its checks have left.
+pub(crate) fn sweep(run: &Path) {
+    if run == base() || !run.file_name().is_some_and(|name| name.to_string_lossy().starts_with("pulsar-ci.")) {
+        return;
+    }
+    // Supervisors that have survived end their checks themselves.
+    let Some(_idle) = File::open(run).ok().and_then(|dir| Flock::lock(dir, FlockArg::LockExclusive).ok()) else { return };
+    let mark = format!("PULSAR_TEST_DIR={}/job.", run.display());
+    for process in entries(Path::new("/proc")) {
+        let variables = fs::read(process.join("environ")).unwrap_or_default();
+        if variables.split(|byte| *byte == 0).any(|variable| variable.starts_with(mark.as_bytes()))
+            && let Some(pid) = process.file_name().and_then(|name| name.to_str()?.parse().ok())
+        {
+            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        }
+    }
+    let is_job = |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("job."));
+    entries(run).filter(is_job).for_each(|job| drop(Scratch(job)));
+    if !entries(run).any(|path| is_job(&path)) {
+        let _ = fs::remove_dir_all(run);
+    }
+}
+
 /// Collects the children that have ended.
 fn reap() -> Vec<WaitStatus> {
     let next = || waitpid(None, Some(WaitPidFlag::WNOHANG)).ok().filter(|status| *status != WaitStatus::StillAlive);

@@ -15,6 +15,23 @@ pub mod trees;
 /// that a planted bug was found.
 pub const FOUND: u8 = 3;
 
+/// `ci` counts a check that prints this as skipped, and shows the rest of the line.
+pub const NOT_RUN: &str = "NOT RUN: ";
+
+/// Says why a test cannot run on this machine.
+pub fn skip(why: &str) {
+    println!("{NOT_RUN}{why}");
+}
+
+/// The size of a long check, which a variable of the environment can change.
+///
+/// # Panics
+/// If the variable holds no whole number.
+#[must_use]
+pub fn size(variable: &str, usual: u32) -> u32 {
+    std::env::var(variable).map_or(usual, |text| text.parse().unwrap_or_else(|_| panic!("{variable} must be a whole number")))
+}
+
 /// Describes the exit codes in the `--help` of these programs.
 pub const ENDS: &str = "Ends with 0 if all was as it should be, with 3 if a difference was found, and with another number if it could \
                         not compare (to the end).";

@@ -201,8 +201,8 @@ fn syncfs_reports_a_loss_to_each_process() {
     cluster.wait_healthy();
     let mount = cluster.mount(3);
     if !sys::passes_syncfs() {
-        // `ci` reports this, and the tests of the command `sync -f` cover such machines.
-        return;
+        // The tests of the command `sync -f` cover such machines.
+        return harness::skip("syncfs(2) reaches the daemon only from Linux 6.18 on, and outside containers");
     }
     let root = File::open(&mount).expect("the root can be opened");
     // This process already exists when the data is lost, and calls `syncfs` only later.

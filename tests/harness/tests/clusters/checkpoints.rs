@@ -46,7 +46,7 @@ while True:
 /// Whether this machine has the CRIU of `tests/fetch.sh`. `ci` says so if it has not.
 pub(crate) fn has_criu() -> bool {
     harness::sys::is_installed("criu") || {
-        println!("not run, because criu is not installed");
+        harness::skip("criu is not installed, and tests/fetch.sh could not get it");
         false
     }
 }

@@ -22,7 +22,7 @@ fn a_containers_root_owns_only_its_users() {
 #[ignore = "needs root and /dev/fuse"]
 fn id_mapped_mounts_translate_owners() {
     if !crate::requests::linux_is_at_least([6, 12]) {
-        return println!("skipped: this kernel maps no ids for FUSE");
+        return harness::skip("Linux before 6.12 maps no ids for FUSE");
     }
     let cluster = RealCluster::up(&Options::default());
     // The calls are `open_tree`, `mount_setattr` and `move_mount`. Debian's `mount` does not know them yet.

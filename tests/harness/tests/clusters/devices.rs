@@ -325,7 +325,7 @@ fn only_old_disks_have_large_sectors() {
     let other = machines.attach(&machines.image("other"));
     let enlarge = format!("losetup --sector-size 16384 {device} && losetup --sector-size 16384 {other} || echo unsupported");
     if sh(&machines.dir, &enlarge).contains("unsupported") {
-        return eprintln!("skipped: this kernel has no sectors above the page size");
+        return harness::skip("this kernel has no sectors above the page size");
     }
     machines.pulsar(1, &["start"]);
     sh(&machines.mounted(1), "echo text > file; sync file");

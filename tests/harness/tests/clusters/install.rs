@@ -67,7 +67,7 @@ fn package_scripts_obey_the_policy() {
 #[ignore = "long: takes much processor time"]
 fn purge_spares_disks_and_live_state() {
     if !harness::sys::is_installed("dpkg-shlibdeps") && std::env::var_os("PULSAR_TEST_ALL").is_none() {
-        return println!("not run, dpkg-dev is not installed");
+        return harness::skip("dpkg-dev is not installed");
     }
     let dir = tempfile::tempdir().expect("a directory");
     let sh = |line: &str| sh(dir.path(), line);

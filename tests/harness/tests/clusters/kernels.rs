@@ -27,7 +27,7 @@ fn restarts_pass_waiting_locks_on() {
 fn an_old_kernel_keeps_open_files() {
     let package = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/tools/old-kernel.deb");
     if !package.exists() && std::env::var_os("PULSAR_TEST_ALL").is_none() {
-        return println!("not run: 'tests/fetch.sh old-kernel target/tools' gets the kernel");
+        return harness::skip("the old kernel is missing; 'tests/fetch.sh old-kernel target/tools' gets it");
     }
     let mut machine = Command::new(script("machine.sh"));
     machine.arg(package).env("NO_KVM", "1").env("LIMIT", "900");

@@ -10,20 +10,37 @@ const POSTGRES: &str = "/usr/bin/pg_createcluster";
 const LIMIT: Duration = Duration::from_secs(400);
 
 pub(crate) fn script(name: &str, args: &[&str], needs: &[&str], limit: Duration) {
+    script_with(&[], name, args, needs, limit);
+}
+
+fn script_with(sizes: &[(&str, u32)], name: &str, args: &[&str], needs: &[&str], limit: Duration) {
     if let Some(path) = needs.iter().find(|path| !Path::new(path).exists() && std::env::var_os("PULSAR_TEST_ALL").is_none()) {
-        return println!("not run, {path} is not installed");
+        return harness::skip(&format!("{path} is not installed"));
     }
     let dir = tempfile::tempdir_in(base()).expect("a directory");
     let mut script = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clusters").join(name));
-    script.arg(pulsar()).args(args).current_dir(dir.path());
+    script.arg(pulsar()).args(args).current_dir(dir.path()).envs(sizes.iter().map(|(name, size)| (name, size.to_string())));
     let output = run(script, limit).expect("the script ends");
     assert_eq!(output.code, 0, "{}{}", output.errors, output.text);
     print!("{}", output.text);
 }
 
-/// `PULSAR_ROUNDS` sets the number of faults.
+/// The number of faults. The first six have all lengths from 4 to 28 s.
+fn rounds() -> u32 {
+    harness::size("PULSAR_ROUNDS", 6)
+}
+
+/// `ci` can get Docker and Kubernetes only with micromamba.
+fn has_engines() -> bool {
+    let usual = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/tools/engines");
+    std::env::var_os("ENGINES").is_some() || usual.exists() || {
+        harness::skip("Docker and Kubernetes are missing; with micromamba, 'tests/fetch.sh engines target/tools' gets them");
+        false
+    }
+}
+
 fn drill(faults: &str) {
-    let rounds = std::env::var("PULSAR_ROUNDS").map_or(20, |text| text.parse().expect("PULSAR_ROUNDS is a whole number"));
+    let rounds = rounds();
     let needs = [SYSTEMD, POSTGRES, "/usr/sbin/nginx", "/usr/bin/sqlite3", "/usr/bin/jq"];
     script("long_drills.sh", &[faults, &rounds.to_string()], &needs, LIMIT + Duration::from_secs(150) * rounds);
 }
@@ -56,7 +73,9 @@ fn guests_migrate_and_restart_after_losses() {
 #[test]
 #[ignore = "long: needs systemd and Docker; alone, because a busy machine would prolong its cut"]
 fn docker_engines_and_a_swarm_share_volumes() {
-    script("long_docker.sh", &[], &[SYSTEMD, POSTGRES, "/usr/bin/jq"], LIMIT * 2);
+    if has_engines() {
+        script("long_docker.sh", &[], &[SYSTEMD, POSTGRES, "/usr/bin/jq"], LIMIT * 2);
+    }
 }
 
 #[test]
@@ -80,7 +99,10 @@ fn drill_of_crashes_needs_no_command() {
 /// Each test starts a Kubernetes of its own.
 fn kubernetes(parts: &str, limit: Duration) {
     let needs = [SYSTEMD, POSTGRES, "/usr/bin/jq", "/usr/bin/openssl", "/usr/bin/sqlite3", "/usr/bin/strace"];
-    script("long_kubernetes.sh", &Vec::from_iter(parts.split(' ')), &needs, limit);
+    let sizes = [("ROUNDS", rounds()), ("CLAIM_COUNT", harness::size("PULSAR_CLAIMS", 100))];
+    if has_engines() {
+        script_with(&sizes, "long_kubernetes.sh", &Vec::from_iter(parts.split(' ')), &needs, limit);
+    }
 }
 
 #[test]

@@ -79,17 +79,45 @@ fn two_mounts_change_one_file_coherently() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn mounts_match_the_oracle() {
-    let cluster = RealCluster::up(&Options { nodes: 4, ..Options::default() });
-    let oracle = env!("CARGO_BIN_EXE_oracle");
-    for nodes in 1..=4 {
-        good(&cluster, oracle, &cluster.mounts()[..nodes], &["--seeds", "30..33", "--ops", "300"]);
-        // `ci` reports if this part is skipped.
-        if harness::sys::protections().is_empty() {
-            good(&cluster, oracle, &cluster.mounts()[..nodes], &["--seeds", "30..34", "--ops", "300", "--users"]);
-        }
-    }
-    finds(&cluster, oracle, &cluster.mounts()[..2], &["--seeds", "10..12", "--ops", "200", "--data", "80", "--stale"]);
+    let cluster = ask_the_oracle(&[(1, "30..31"), (2, "31..32"), (3, "32..33"), (4, "30..31")], &[]);
+    let stale = ["--seeds", "10..12", "--ops", "200", "--data", "80", "--stale"];
+    finds(&cluster, env!("CARGO_BIN_EXE_oracle"), &cluster.mounts()[..2], &stale);
     cluster.fsck(1);
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn other_users_match_the_oracle() {
+    ask_as_users(&[(1, "30..31"), (2, "31..32"), (3, "32..33"), (4, "33..34")]);
+}
+
+#[test]
+#[ignore = "long: has each seed on each number of nodes"]
+fn more_seeds_match_the_oracle() {
+    ask_the_oracle(&[1, 2, 3, 4].map(|nodes| (nodes, "30..33")), &[]).fsck(1);
+}
+
+#[test]
+#[ignore = "long: has each seed on each number of nodes"]
+fn more_users_match_the_oracle() {
+    ask_as_users(&[1, 2, 3, 4].map(|nodes| (nodes, "30..34")));
+}
+
+/// Each run has a number of nodes, and a range of seeds.
+fn ask_the_oracle(runs: &[(usize, &str)], options: &[&str]) -> RealCluster {
+    let cluster = RealCluster::up(&Options { nodes: 4, ..Options::default() });
+    for (nodes, seeds) in runs {
+        let args = [&["--seeds", seeds, "--ops", "300"], options].concat();
+        good(&cluster, env!("CARGO_BIN_EXE_oracle"), &cluster.mounts()[..*nodes], &args);
+    }
+    cluster
+}
+
+fn ask_as_users(runs: &[(usize, &str)]) {
+    match &harness::sys::protections()[..] {
+        [] => ask_the_oracle(runs, &["--users"]).fsck(1),
+        set => harness::skip(&format!("the oracle needs 0 in {}", set.join(", "))),
+    }
 }
 
 /// The kernel has a directory in one place only, and cannot move it while it holds the lock for renames between directories.
@@ -335,7 +363,7 @@ fn a_cut_off_node_loses_its_locks() {
 /// If Pulsar made the kernel drop all names (FUSE_NOTIFY_INC_EPOCH), the kernel would drop directories until their next
 /// lookup. A process's working directory would count as removed meanwhile.
 #[test]
-#[ignore = "needs root and /dev/fuse"]
+#[ignore = "long: takes much processor time"]
 fn a_working_directory_survives_changes_by_others() {
     let cluster = RealCluster::up(&Options::default());
     let (here, there) = (cluster.mount(1).join("a/b/c"), cluster.mount(3).join("a/b/c"));

@@ -1,5 +1,5 @@
 //! Real programs on real clusters. Each script in `tests/programs` gets the mounts of three nodes, and returns 0 if
-//! everything worked. A script names the programs that it needs. If one is not installed, the test reports that and passes.
+//! everything worked. A script names the programs that it needs. If one is not installed, the test skips itself.
 //! With PULSAR_TEST_ALL set, it fails. The tests need root and /dev/fuse. `ci` runs them.
 
 use harness::cluster::{Options, RealCluster, clock, run};
@@ -17,11 +17,9 @@ fn script(name: &str, env: &[(&str, &str)]) {
     let needs = text.lines().find_map(|l| l.strip_prefix("# needs: ")).expect("a script names what it needs");
     let lacking: Vec<&str> = needs.split_whitespace().filter(|program| !is_installed(program)).collect();
     if !lacking.is_empty() {
-        // `ci` also reports this, before and after all steps.
-        let what = format!("{name}: not run, {} is not installed", lacking.join(", "));
+        let what = format!("{name} needs {}", lacking.join(", "));
         assert!(std::env::var_os("PULSAR_TEST_ALL").is_none(), "{what}");
-        println!("{what}");
-        return;
+        return harness::skip(&what);
     }
     let cluster = RealCluster::up(&Options { netns: text.contains("\n# with a network\n"), ..Options::default() });
     let begun = clock();
@@ -69,8 +67,6 @@ macro_rules! scripts {
 
 scripts! { "needs root and /dev/fuse":
     sqlite_from_three_nodes: "sqlite.sh";
-    fio_measures_a_mount: "fio.sh";
-    a_browser_draws_the_page: "page.sh";
 }
 
 scripts! { "long: keeps all processors busy for a minute":
@@ -83,6 +79,8 @@ scripts! { "long: keeps all processors busy for a minute":
 }
 
 scripts! { "long: needs programs that take minutes to install":
+    fio_measures_a_mount: "fio.sh";
+    a_browser_draws_the_page: "page.sh";
     postgres_moves_from_node_to_node: "postgres.sh", "SECONDS_OF_LOAD" = "3";
     postgres_outlives_its_nodes: "fail-over.sh";
     any_node_serves_any_mailbox: "mail.sh";

@@ -187,10 +187,10 @@ fn a_copy_is_adopted_and_mended() {
 }
 
 #[test]
-#[ignore = "long: needs sshd, and kills fifty runs"]
+#[ignore = "long: needs sshd, and kills many runs"]
 fn no_kill_leaves_half_a_copy() {
     let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clusters/long_streams.sh"));
-    command.arg(harness::cluster::pulsar()).arg("50");
+    command.arg(harness::cluster::pulsar()).arg(harness::size("PULSAR_KILLS", 15).to_string());
     let output = harness::cluster::run(command, Duration::from_secs(1200)).expect("the drill ends");
     println!("{}", output.text);
     assert_eq!(output.code, 0, "{}", output.errors);

@@ -17,7 +17,7 @@ fn release(commit: &str) -> Option<String> {
     assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
     let program = String::from_utf8_lossy(&built.stdout).trim().to_owned();
     if program.is_empty() {
-        println!("skipped: this checkout lacks the history");
+        harness::skip("this checkout lacks the history");
     }
     (!program.is_empty()).then_some(program)
 }
