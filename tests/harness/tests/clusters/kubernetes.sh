@@ -60,7 +60,7 @@ control_plane_up() {
     run_unit 4 apiserver kube-apiserver --etcd-servers http://127.0.0.1:2379 --advertise-address $SERVER --authorization-mode RBAC \
         --tls-cert-file /etc/server.crt --tls-private-key-file /etc/server.key --token-auth-file /etc/users.csv \
         --service-account-issuer test --service-account-key-file /etc/server.key --service-account-signing-key-file /etc/server.key \
-        --service-cluster-ip-range 10.88.1.0/24 --kubelet-preferred-address-types InternalIP
+        --service-cluster-ip-range 10.88.1.0/24 --kubelet-preferred-address-types InternalIP --delete-collection-workers 8
     await 120 api /readyz
     run_unit 4 controllers kube-controller-manager --kubeconfig /etc/admin.conf --leader-elect=false --secure-port 0 \
         --service-account-private-key-file /etc/server.key --root-ca-file /etc/ca.crt --flex-volume-plugin-dir /run/flex \

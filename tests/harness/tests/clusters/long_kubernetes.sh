@@ -18,7 +18,8 @@ class() { post $CLASSES "{apiVersion: storage.k8s.io/v1, kind: StorageClass, met
 
 clean_up() {
     api $PODS -X DELETE >/dev/null
-    api $CLAIMS -X DELETE >/dev/null
+    # The API server ends each request after a minute, which may be too short for 1,000 claims.
+    await 600 api $CLAIMS -X DELETE >/dev/null
     await 900 is "$VOLUMES?limit=1" '.items | length' 0
     await 150 has_volumes 0
     await 150 has_snapshots 0
@@ -218,7 +219,8 @@ sqlite() {
 many() {
     local number count=${CLAIM_COUNT:-1000}
     for number in $(seq "$count"); do claim "c$number" ReadWriteOnce 1Mi; done
-    for number in $(seq "$count" -50 1); do bound "c$number"; done
+    # Each wait has its own time limit, so a busy computer only needs to make progress.
+    for number in $(seq 1 25 "$count"); do bound "c$number"; done
     await 120 is $CLAIMS '[.items[] | select(.status.phase == "Bound")] | length' "$count"
     has_volumes "$count"
 }
