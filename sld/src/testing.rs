@@ -79,6 +79,7 @@ struct State {
     lost: Vec<FlushTarget>,
     loss_count: u64,
     commits: u64,
+    reads: u64,
     /// How often early data was sent, and the time that it takes.
     early: (u64, std::time::Duration),
     refused: u32,
@@ -232,6 +233,12 @@ impl MemoryDisk {
         self.change_snapshots(|all| all.add(all.made.next().0.into(), title))
     }
 
+    /// The number of reads of single blocks so far.
+    #[must_use]
+    pub fn reads(&self) -> u64 {
+        self.shared.state.lock().reads
+    }
+
     /// Starts to record committed operations, and drops what was recorded before.
     pub fn record(&self) {
         let mut state = self.shared.state.lock();
@@ -329,6 +336,7 @@ impl MemoryDisk {
 
     /// As on a real disk, only its owner sees a snapshot's copy.
     fn block_for(&self, object: ObjectId, block: BlockNo) -> Result<Block, DiskError> {
+        self.shared.state.lock().reads += 1;
         let (tag, _) = self.dated(block);
         if tag.kind == mirror::Kind::Kept && object != ObjectId::Inode(tag.owner) { Ok(ZEROS) } else { self.block(block) }
     }

@@ -12,7 +12,8 @@ use crate::store::transaction::Duty;
 use crate::upkeep::check::{Progress, damage};
 use cluster::BoxFuture;
 use sld::Mode;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter::successors;
 
 /// The number of names that a walk keeps in memory for one directory.
 const PORTION: usize = 1024;
@@ -104,17 +105,17 @@ impl FileSystem {
             let inode = self.inode(dir).await?;
             self.require_no_tenant(inode.project)?;
             let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
-            let mut inner_depth = 0;
-            let mut id = 1;
-            for (who, _) in quota_file.accounts().await? {
-                let Who::Project(other) = who else { continue };
-                let chain = quota_file.chain(other).await?;
-                inner_depth = chain.iter().position(|(who, _)| *who == Who::Project(inode.project)).unwrap_or(0).max(inner_depth);
-                id = other + 1;
-            }
+            let parent_of = |(who, account): (Who, Account)| match who {
+                Who::Project(id @ 1..) => Some((id, account.project.unwrap_or_default().parent)),
+                _ => None,
+            };
+            let parents = BTreeMap::from_iter(quota_file.accounts().await?.into_iter().filter_map(parent_of));
+            let chain = |id: &u32| successors(Some(*id), |id| parents.get(id).copied()).take(DEPTH_MAX + 1);
+            let inner_depth = parents.keys().filter_map(|id| chain(id).position(|id| id == inode.project)).max().unwrap_or(0);
+            let id = parents.last_key_value().map_or(1, |(last, _)| last + 1);
             // All projects beside the new one might lie below it.
             if quota_file.chain(inode.project).await?.len() + inner_depth >= DEPTH_MAX {
-                return Err(FsError::Invalid("quotas nest at most 30 deep"));
+                return Err(FsError::Invalid("quotas nest at most 31 deep"));
             }
             let project = Project { dir, generation: inode.generation, parent: inode.project, ..Project::default() };
             quota_file.set(Who::Project(id), &Account { project: Some(project), ..Account::default() }).await?;

@@ -530,6 +530,34 @@ async fn a_lost_tenancy_refuses_each_change() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_new_project_looks_up_no_other() {
+    let nodes = Nodes::new(1, 2048).await;
+    let fs = nodes.get(0);
+    for number in 0..150 {
+        nodes.project(nodes.dir(fs.root(), &number.to_string()).await).await;
+    }
+    let (dir, before) = (nodes.dir(fs.root(), "last").await, fs.memory().reads());
+    assert_eq!(nodes.project(dir).await, 151);
+    let reads = fs.memory().reads() - before;
+    assert!(reads < 100, "{reads} reads");
+}
+
+#[tokio::test(start_paused = true)]
+async fn projects_nest_at_most_31_deep() {
+    let nodes = Nodes::new(1, 2048).await;
+    let fs = nodes.get(0);
+    let above = nodes.dir(fs.root(), "above").await;
+    let mut dir = above;
+    for _ in 0..31 {
+        dir = nodes.dir(dir, "inner").await;
+        nodes.project(dir).await;
+    }
+    for dir in [above, nodes.dir(dir, "below").await] {
+        assert!(matches!(fs.add_project(dir).await, Err(FsError::Invalid(_))));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn no_quota_splits_a_tenancy() {
     let nodes = Nodes::new(1, 2048).await;
     let (fs, is_invalid) = (nodes.get(0), |error| matches!(error, FsError::Invalid(_)));
