@@ -14,7 +14,7 @@ use crate::report::status::{SCHEMA_VERSION, node_name};
 use crate::report::tenancies::{TenancyList, TenancyOrder, TenancyStatus};
 use cluster::config::{Access, Command, Config, Level, PoolCommand, Standing, Tenancy, TenancyCommand, Term};
 use cluster::{FsId, VecSet};
-use fs::Ino;
+use fs::{FsError, Ino};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -75,10 +75,8 @@ impl Node {
                 if self.config().level < Level::TENANCIES {
                     self.require(Level::TENANCIES).await?;
                 }
-                let project = self.filesystem(name).await?.1.project_for_tenant(Ino(dir)).await;
-                let project = project.context(|| "cannot take the directory".into())?;
                 let new = Tenancy { node, dir, user, access, standing: Standing::Held, term: self.term_of(pid).await? };
-                in_the_way = self.take_tenancy(id, project, &new).await?;
+                in_the_way = self.take_directory(name, &new).await?;
                 Some(dir)
             }
             TenancyOrder::Lift { dir, user } => {
@@ -109,6 +107,28 @@ impl Node {
             term.process = Some((pid, start));
         }
         Ok(term)
+    }
+
+    /// Returns the tenancies that are in the way.
+    async fn take_directory(&self, name: &str, new: &Tenancy) -> Outcome<Vec<TenancyStatus>> {
+        let ((id, fs), what) = (self.filesystem(name).await?, || "cannot take the directory".to_owned());
+        let mut project = fs.project_for_tenant(Ino(new.dir)).await.context(what)?;
+        loop {
+            let in_the_way = self.take_tenancy(id, project, new).await?;
+            if !in_the_way.is_empty() {
+                return Ok(in_the_way);
+            }
+            // A change of the quotas may have come between the look and the grant. No later one passes the tenancy.
+            let now = fs.project_for_tenant(Ino(new.dir)).await;
+            match now {
+                Ok(now) if now == project => return Ok(in_the_way),
+                Ok(_) | Err(FsError::Invalid(_)) => {
+                    self.end_tenancies(id, TenancyCommand::Release(new.node, Some(new.dir), new.user.clone())).await?;
+                }
+                Err(_) => {}
+            }
+            project = now.context(what)?;
+        }
     }
 
     /// Returns the tenancies that are in the way.

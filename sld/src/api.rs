@@ -511,6 +511,12 @@ pub trait Disk: Any + Send + Sync {
         Arc::default()
     }
 
+    /// Whether a project has a tenant, even one that this node has yet to hear of. Returns `None` if no majority answers in time. The
+    /// caller may hold tokens.
+    fn has_tenant(&self, project: u32) -> BoxFuture<'_, Option<bool>> {
+        Box::pin(std::future::ready(Some(!self.snapshots().tenancies.of(project).is_empty())))
+    }
+
     /// Waits until a snapshot point that is under way has ended. The caller may hold tokens, because a snapshot point needs none.
     fn until_snapshot_point(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})

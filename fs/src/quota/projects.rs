@@ -27,6 +27,19 @@ struct Marking {
     inner: BTreeSet<u32>,
 }
 
+async fn change_in(mut quota_file: QuotaFile<'_>, id: u32, change: &(dyn Fn(&mut Account, &mut Project) + Sync)) -> Result<()> {
+    let mut account = quota_file.account(Who::Project(id)).await?;
+    let mut project = account.project.ok_or(FsError::Stale)?;
+    let parent = project.parent;
+    change(&mut account, &mut project);
+    if project.parent != parent && account.used.files != 0 {
+        // Its use moves to other accounts, although no inode changes.
+        quota_file.call_for_count().await?;
+    }
+    quota_file.set(Who::Project(id), &Account { project: Some(project), ..account }).await?;
+    quota_file.save().await
+}
+
 impl FileSystem {
     /// The project whose directory this is, if it has one.
     ///
@@ -67,11 +80,16 @@ impl FileSystem {
         })
     }
 
-    /// A change of the marks would let inodes pass the fence of a tenancy.
-    fn require_no_tenant(&self, project: u32) -> Result<()> {
-        match self.disk().snapshots().tenancies.of(project) {
-            [] => Ok(()),
-            _ => Err(FsError::Invalid("the directory belongs to a volume that is in use; see 'pulsar volume list'")),
+    /// Opens the quota file for a change that moves inodes out of a project. These would pass the fence of a tenancy.
+    ///
+    /// The question comes under the token, and a new tenant reads the quota file after its grant. So one of the two sees the other.
+    async fn open_to_split(&self, project: u32) -> Result<QuotaFile<'_>> {
+        let quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
+        // The root's project takes no tenant.
+        match if project == 0 { Some(false) } else { self.disk().has_tenant(project).await } {
+            Some(false) => Ok(quota_file),
+            Some(true) => Err(FsError::Invalid("the directory belongs to a volume that is in use; see 'pulsar volume list'")),
+            None => Err(FsError::Invalid("no majority answers; see 'pulsar status', and try again")),
         }
     }
 
@@ -103,8 +121,7 @@ impl FileSystem {
     pub fn add_project(&self, dir: Ino) -> BoxFuture<'_, Result<u32>> {
         Box::pin(async move {
             let inode = self.inode(dir).await?;
-            self.require_no_tenant(inode.project)?;
-            let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
+            let mut quota_file = self.open_to_split(inode.project).await?;
             let parent_of = |(who, account): (Who, Account)| match who {
                 Who::Project(id @ 1..) => Some((id, account.project.unwrap_or_default().parent)),
                 _ => None,
@@ -126,8 +143,7 @@ impl FileSystem {
     /// Removes the limits of a project. [`FileSystem::mark_projects`] must then return its inodes to the project around it.
     pub fn dissolve_project(&self, id: u32) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            self.require_no_tenant(id)?;
-            self.change_project(id, &|account, project| {
+            change_in(self.open_to_split(id).await?, id, &|account, project| {
                 (account.limit, project.is_dissolved, project.is_marked) = (None, true, false);
             })
             .await
@@ -135,17 +151,7 @@ impl FileSystem {
     }
 
     async fn change_project(&self, id: u32, change: &(dyn Fn(&mut Account, &mut Project) + Sync)) -> Result<()> {
-        let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
-        let mut account = quota_file.account(Who::Project(id)).await?;
-        let mut project = account.project.ok_or(FsError::Stale)?;
-        let parent = project.parent;
-        change(&mut account, &mut project);
-        if project.parent != parent && account.used.files != 0 {
-            // Its use moves to other accounts, although no inode changes.
-            quota_file.call_for_count().await?;
-        }
-        quota_file.set(Who::Project(id), &Account { project: Some(project), ..account }).await?;
-        quota_file.save().await
+        change_in(QuotaFile::open(self, Mode::Exclusive).await?, id, change).await
     }
 
     /// Finishes all markings. Only one caller may do that at a time.

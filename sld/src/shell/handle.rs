@@ -12,7 +12,7 @@ use crate::api::{
 use crate::blocks::allocator::Outcome;
 use crate::blocks::search::Goal;
 use crate::calls::Calls;
-use cluster::config::{Life, Snapshots};
+use cluster::config::{Command, Level, Life, PoolCommand, Snapshots, TenancyCommand};
 use cluster::{BlockNo, BoxFuture, FsId, MirrorId};
 use mirror::{BlockRead, Newer, Tag};
 use serde::Serialize;
@@ -347,6 +347,19 @@ impl Disk for PulsarDisk {
 
     fn maybe_old(&self, blocks: Extent) -> Vec<Extent> {
         self.shared.maybe_old(blocks)
+    }
+
+    fn has_tenant(&self, project: u32) -> BoxFuture<'_, Option<bool>> {
+        Box::pin(async move {
+            let (cluster, fs) = (&self.shared.node.cluster, self.shared.fs);
+            let config = || cluster.view().borrow().config.clone();
+            if config().level >= Level::TENANCIES {
+                // No user has this name, so the command changes nothing. This node applies it after all earlier ones.
+                let nothing = TenancyCommand::Release(cluster.local(), None, String::new());
+                cluster.propose(Command::Pool(PoolCommand::Tenancies(fs, nothing))).await.ok()?;
+            }
+            Some(!config().snapshots_of(fs).tenancies.of(project).is_empty())
+        })
     }
 
     fn awaits_repair(&self) -> bool {

@@ -19,10 +19,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// The pause between two writes of the program that never stops.
 const PAUSE: Duration = Duration::from_millis(70);
+/// How often a tenancy races with a change of the quotas.
+const RACES: usize = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
@@ -150,8 +152,43 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
             return Err(format!("failure {step} ({fault:?} of n{}): {what}\n{}", tenant + 1, world.dump()));
         }
     }
+    race_quotas(world).await?;
     within("the removal of a dead account", remove_one(world)).await??;
     world.until("all copies are in sync", World::in_sync).await
+}
+
+/// Of a tenancy and a change of the quotas in its volume, at most one may succeed. Otherwise files would pass the fence.
+async fn race_quotas(world: &mut World) -> Result<(), String> {
+    // The time that each kind of change has last taken.
+    let mut spans = [Duration::ZERO; 2];
+    for round in 0..RACES {
+        let admin = world.rng.below(world.len() as u64) as usize;
+        let (tenant, kind) = ((admin + 1) % world.len(), round % 2);
+        let delay = spans[kind] * world.rng.below(100) as u32 / 100;
+        let (fs, volume) = (mounted(world, admin)?, Volume::new(world, admin, format!("raced{round}")).await?);
+        let inner = must("a mkdir", fs.make(&Caller::default(), volume.dir, b"inner", NewNode::Directory, 0o755)).await?.ino;
+        let order = match kind {
+            0 => QuotaOrder::Remove(Subject::Directory(volume.dir.0)),
+            _ => QuotaOrder::Set { subject: Subject::Directory(inner.0), bytes: NewLimit::Of(1 << 20), files: NewLimit::Same },
+        };
+        let (node, begun) = (world.node(admin).ok_or("the node is down")?, Instant::now());
+        let change = async {
+            let changed = within("a quota", node.order_quotas(FS_NAME, order, &mpsc::channel(1).0)).await;
+            (changed.map(|changed| changed.is_ok()), begun.elapsed())
+        };
+        let take = async {
+            sleep(delay).await;
+            volume.take(world, tenant, Access::Exclusive).await == Ok(true)
+        };
+        let ((is_changed, span), is_taken) = tokio::join!(biased; change, take);
+        require(!(is_changed? && is_taken), "the quotas of a volume have changed under its tenant")?;
+        let id = world.config().and_then(|config| Some(config.fs_named(FS_NAME)?.0)).ok_or("no node is up")?;
+        let tenancies = world.node(tenant).ok_or("the node is down")?.tenancies(id);
+        require(tenancies.iter().any(|own| own.dir == volume.dir.0) == is_taken, "a refused tenant keeps its tenancy")?;
+        volume.release(world, tenant).await?;
+        spans[kind] = span;
+    }
+    Ok(())
 }
 
 /// The account of a removed volume must leave the quota file.
