@@ -311,6 +311,7 @@ pub(crate) async fn remove(
         }
         let take = run.len.min(left);
         let Some(tail) = run.clip(run.end() - u64::from(take), run.end()) else { return Ok((removed, true)) };
+        check_places(tx.disk(), inode, [tail].into_iter()).await?;
         let edges = replace(tx, inode, tail.at, tail.end(), &[], after).await?;
         left -= take;
         inode.blocks = inode.blocks.saturating_sub(u64::from(take));

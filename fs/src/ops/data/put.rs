@@ -274,6 +274,7 @@ pub(super) async fn zero_within_block(tx: &mut Transaction<'_>, inode: &Inode, f
     let at = from / BS;
     let runs = extent::map(tx.source(), inode, at, at + 1).await?;
     let Some(run) = runs.first().filter(|run| !run.unwritten) else { return Ok(()) };
+    extent::check_places(tx.disk(), inode, [*run].into_iter()).await?;
     let block = run.block(at);
     let old = tx.source().read(inode.object(), block).await?;
     let range = (from - at * BS) as usize..(to - at * BS) as usize;

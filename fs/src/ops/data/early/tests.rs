@@ -267,6 +267,10 @@ async fn reverted_pointers_reach_no_other_place() {
     let read = async |at| fs.read_unnoticed(ino, at * BS, 1).await.map(|data| data.contiguous()[0]);
     assert!(read(1).await.is_err_and(|error| error.is_damage()));
     assert!(fs.write(ino, At::Offset(BS), Payload::new(BS, &[3]), false).await.is_err_and(|error| error.is_damage()));
+    let punch = async |from, len| fs.allocate(ino, Allocate::Punch, from, len, true).await;
+    for freed in [fs.truncate(ino, BS).await.map(drop), punch(BS, BS).await, punch(BS + 1, 1).await] {
+        assert!(freed.is_err_and(|error| error.is_damage()));
+    }
     fs.write(ino, At::Offset(2 * BS), Payload::new(2 * BS, &[3]), false).await.unwrap();
     assert_eq!([read(0).await, read(2).await], [Ok(1), Ok(3)]);
     fs.repair_all().await.unwrap();
