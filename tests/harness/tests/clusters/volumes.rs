@@ -113,6 +113,11 @@ fn commands_clone_restore_and_mount_directories() {
         "one\nvolumes/copy\n"
     );
 
+    let copy = path(&cluster, 1, "copy").display().to_string();
+    pulsar(&cluster, 1, &["quota", "remove", &copy]);
+    let is_named = |status: &Value| status["volumes"][0]["name"] == "copy" && status["volumes"][0]["lacks_limit"] == true;
+    cluster.wait_status(1, "a volume without a quota", SOON, is_named);
+
     // A restore takes no volume out of the trash, which a driver may be emptying.
     let root = data.ancestors().nth(3).expect("the mount");
     sh(root, &format!("mv volumes/copy volumes/.trash-{}", "0".repeat(32)));
@@ -125,6 +130,7 @@ fn commands_clone_restore_and_mount_directories() {
     sh(cluster.dir(), "mkdir app n1/app; echo 1 >n1/app/a; ln -s /etc n1/link");
     refused(&cluster, 1, &mount("dev:/link", "ro"), "through a link");
     refused(&cluster, 1, &mount("dev:/none", "ro"), "no directory");
+    refused(&cluster, 1, &mount("dev:app", "ro"), "dev:/app");
     pulsar(&cluster, 1, &mount("dev:/app", "rw,_netdev"));
     pulsar(&cluster, 1, &mount("dev:/app", "remount,ro"));
     let is_right =
