@@ -42,7 +42,7 @@ impl Node {
     pub async fn read_accounts(&self, name: &str) -> Outcome<Accounts> {
         let what = || "cannot read the accounts".to_owned();
         let fs = self.filesystem(name).await?.1.for_purpose(Purpose::LookUp);
-        let is_counting = self.needs_count(&fs).await.context(what)?;
+        let is_counting = fs.has_quotas() && self.needs_count(&fs).await.context(what)?;
         let mut accounts = Accounts { is_counting, root: fs.root().0, ..Accounts::default() };
         for (who, account) in fs.accounts().await.context(what)? {
             let Some(status) = status_of(&fs, who, &account).await else { continue };

@@ -142,3 +142,18 @@ fn commands_clone_restore_and_mount_directories() {
     soon("the driver ends", || !has_driver(&cluster, 1));
     sh(cluster.dir(), "umount -i app && rmdir app");
 }
+
+/// A replica or a backup brings only files, so its file system has never had a quota.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn the_status_finds_copied_volumes() {
+    let cluster = RealCluster::up(&Options { nodes: 1, copies: 1, ..Options::default() });
+    pulsar(&cluster, 1, &words("mkfs pulsar.volumes --copies 1"));
+    let copy = r#"mkdir -p volumes/db/data volumes/stray; echo '{"size_bytes":8388608}' >volumes/db/volume.json"#;
+    sh(&path(&cluster, 1, "pulsar.volumes:/"), copy);
+    let db = json!({
+        "fs": "pulsar.volumes", "name": "db", "used_bytes": null, "size_bytes": null, "nodes": [],
+        "is_over_size": false, "lacks_limit": true,
+    });
+    cluster.wait_status(1, "the status has the volume", SOON, |status| status["volumes"] == json!([db]));
+}
