@@ -45,11 +45,12 @@ fn the_link_for_users_replaces_nothing() {
 #[ignore = "needs root"]
 fn package_scripts_obey_the_policy() {
     let dir = tempfile::tempdir().expect("a directory");
-    let scripts = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/debian");
+    let scripts = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging");
     // The scripts see a machine of their own, on which `pulsar` only records its calls.
     let calls = |policy: u8| {
         let machine = format!(
-            "cp {scripts}/postinst {scripts}/prerm .; rm -f calls; here=$PWD
+            "for name in postinst prerm; do cat {scripts}/steps.sh {scripts}/debian/$name >$name; done
+             rm -f calls; here=$PWD
              mkdir -p etc/pulsar run sbin; touch etc/pulsar/pulsar.toml
              printf '#!/bin/sh\\necho $* >> %s/calls' $here > sbin/pulsar
              printf '#!/bin/sh\\nexit {policy}' > sbin/policy-rc.d; chmod +x sbin/*
@@ -80,7 +81,7 @@ fn purge_spares_disks_and_live_state() {
     dpkg("--install *.deb");
     assert!(sh("r/usr/bin/pulsar --version").starts_with("pulsar "));
     let notices = sh("cat r/usr/share/doc/pulsarfs/copyright");
-    assert!(["\nring ", "Brian Smith", "Microsoft Corporation"].iter().all(|text| notices.contains(text)));
+    assert!(["\nring ", "Brian Smith", "Microsoft Corporation", "Lua.org"].iter().all(|text| notices.contains(text)));
     assert!(sh("! r/usr/sbin/pulsar uninstall --root r 2>&1").contains("apt remove"));
     assert!(dpkg("--purge pulsarfs").contains("still a node"));
     assert_eq!(left(), "disk.img\nidentity\nraft.redb\n");

@@ -1,0 +1,76 @@
+# What the builders of all formats share. Each one sets `packaging` to this directory first.
+set -eu
+umask 022
+tree=$(dirname "$packaging")
+target=$(realpath -m "${CARGO_TARGET_DIR:-$tree/target}")
+export SOURCE_DATE_EPOCH="${SOURCE_DATE_EPOCH:-$(date +%s)}"
+SUMMARY='coherent, mirrored POSIX cluster file system'
+DESCRIPTION='With Pulsar, several Linux machines pool their disks and mount the same tree.
+Every block has copies on different machines, so any one of them may fail.'
+
+fail() {
+    echo "$0: $1" >&2
+    exit 1
+}
+
+# require PROGRAM PACKAGE
+require() { command -v "$1" >/dev/null || fail "$1 is missing; run 'apt install $2'"; }
+
+# Sets the names of a processor: `cpu` as in Linux, `architecture` as in Debian and in images, and `triple` as in Rust. `cross` is
+# the prefix of its compiler and its binutils, and is empty for this machine's own processor.
+choose_cpu() {
+    case $1 in
+    x86_64 | amd64) cpu=x86_64 architecture=amd64 ;;
+    aarch64 | arm64) cpu=aarch64 architecture=arm64 ;;
+    *) fail "Pulsar has no packages for the processor '$1'; choose x86_64 or arm64" ;;
+    esac
+    triple=$cpu-unknown-linux-gnu cross=$cpu-linux-gnu-
+    [ $cpu != "$(uname -m)" ] || cross=
+}
+
+# Runs the program. That of another processor runs in an emulator.
+run() {
+    if [ -z "$cross" ]; then "$program" "$@"; else "qemu-$cpu" -L "/usr/$cpu-linux-gnu" "$program" "$@"; fi
+}
+
+# begin PROGRAM DIRECTORY: sets `program`, its `version` and `linking`, the directory `out` for the result, and the empty
+# directory `work`.
+begin() {
+    require readelf binutils
+    [ -f "$1" ] && [ -x "$1" ] && header=$(LC_ALL=C readelf --file-header --program-headers "$1" 2>/dev/null) ||
+        fail "'$1' is not a program; usage: $0 PROGRAM [DIRECTORY]"
+    choose_cpu "$(echo "$header" | sed -n 's/^ *Machine: *//; T; s/.*X86-64/x86_64/; s/AArch64/aarch64/; p')"
+    case $header in *INTERP*) linking=dynamic ;; *) linking=static ;; esac
+    [ -z "$cross" ] || require "qemu-$cpu" qemu-user
+    [ -z "$cross" ] || require "${cross}strip" "binutils-$(echo $cpu | tr _ -)-linux-gnu"
+    program=$(realpath "$1")
+    version=$(run --version | sed -n 's/^pulsar \([^ ]*\).*/\1/p')
+    [ -n "$version" ] || fail "$1 is not Pulsar"
+    # With a tilde, 1.0.0-rc.1 ranks below 1.0.0.
+    package_version=$(echo "$version" | tr - '~')
+    mkdir -p "$2"
+    out=$(realpath "$2")
+    work=$(mktemp -d)
+    trap 'rm -rf "$work"' EXIT
+    trap 'exit 1' HUP INT TERM
+}
+
+add_program() { "${cross}strip" --remove-section=.comment -o "$1" "$program"; }
+add_licenses() { "$packaging/licenses" "$1" $cpu $linking; }
+
+add_manual() {
+    install -m 644 -D -t "$1" "$tree/README.md" "$tree/ARCHITECTURE.md"
+    install -m 644 -D -t "$1/docs" "$tree"/docs/*.md
+    install -m 644 -D -t "$1/docs/images" "$tree"/docs/images/*
+}
+
+# Writes the files of a package below a directory. The program has the list.
+add_installation() {
+    run install --package --root "$1" >/dev/null
+    add_program "$1/usr/sbin/pulsar"
+    gzip -9n "$1"/usr/share/man/man8/*
+    add_manual "$1/usr/share/doc/pulsarfs"
+}
+
+# archive DIRECTORY NAME…: prints an archive that shows nothing of this machine.
+archive() { tar --create --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$SOURCE_DATE_EPOCH" --directory "$@"; }
