@@ -71,7 +71,7 @@ make_cluster() {
         install_pulsar $node >/dev/null
         local how=(init --timings "${TIMINGS:-normal}")
         [ $node = 1 ] || how=(join "$(on 1 pulsar token)")
-        on $node pulsar "${how[@]}" --name n$node --listen 10.88.0.$node --disk /var/tmp/disk:1G --sparse --allow root --start >/dev/null
+        on $node pulsar "${how[@]}" --name n$node --listen 10.88.0.$node --disk /var/tmp/disk:1G ${NODE_OPTIONS---sparse --allow root} --start >/dev/null
     done
     on 1 mkfs.pulsarfs data >/dev/null
     for node in 1 2 3; do

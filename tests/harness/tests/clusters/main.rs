@@ -33,6 +33,7 @@ mod mappings;
 mod mounting;
 mod names;
 mod nodes;
+mod packages;
 mod paths;
 mod pointers;
 mod pool;

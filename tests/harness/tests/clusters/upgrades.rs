@@ -1,9 +1,8 @@
 //! Clusters that run an earlier release and this one together.
 
 use crate::common::*;
+use crate::packages::{built, install_package};
 use harness::cluster::{RealCluster, sh};
-use std::path::Path;
-use std::process::Command;
 use tempfile::TempDir;
 
 const VERSION_0_1: &str = "03c99a0aa330d55d6d9697f8bae0876fdf88233c";
@@ -13,9 +12,7 @@ const WITH_PREFIX: &str = "661ac2ecad61f37126675c1d65257e794bcfedd5";
 
 /// The path of a release's program. `None` if this checkout lacks the history.
 fn release(commit: &str) -> Option<String> {
-    let built = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../previous.sh")).arg(commit).output().expect("a shell");
-    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
-    let program = String::from_utf8_lossy(&built.stdout).trim().to_owned();
+    let program = built("tests/previous.sh", &[commit]).display().to_string();
     if program.is_empty() {
         harness::skip("this checkout lacks the history");
     }
@@ -161,4 +158,11 @@ fn nodes_upgrade_one_by_one() {
         pulsar(&cluster, 2, &["fs", "set", "dev", "limit=none"]);
         cluster.fsck(2);
     }
+}
+
+#[test]
+#[ignore = "long: builds an old release"]
+fn the_manual_upgrades_the_last_package() {
+    let Some(_) = release(WITH_PREFIX) else { return };
+    install_package("debian", Some(built("tests/previous.sh", &[WITH_PREFIX, "deb"])));
 }
