@@ -16,6 +16,9 @@ use std::time::Duration;
 /// The time limit of an ordinary command.
 const COMMAND_TIME: Duration = Duration::from_secs(120);
 
+/// How long a cluster with little data may take to become healthy.
+pub const HEAL_TIME: Duration = Duration::from_secs(90);
+
 /// The time since the machine started. It includes the time that the machine was suspended.
 #[must_use]
 pub fn clock() -> Duration {
@@ -285,19 +288,25 @@ impl RealCluster {
     /// Waits until every node is up, every copy is in sync, and the data is safe.
     #[track_caller]
     pub fn wait_healthy(&self) {
-        self.wait_whole("all is well", false);
+        self.wait_healthy_within(HEAL_TIME);
+    }
+
+    /// Like `wait_healthy`, with another time limit.
+    #[track_caller]
+    pub fn wait_healthy_within(&self, time: Duration) {
+        self.wait_whole("all is well", false, time);
     }
 
     /// Like `wait_healthy`, for tests that have destroyed all copies of a block.
     #[track_caller]
     pub fn wait_in_sync(&self) {
-        self.wait_whole("all copies are in sync", true);
+        self.wait_whole("all copies are in sync", true, HEAL_TIME);
     }
 
     #[track_caller]
-    fn wait_whole(&self, what: &str, accepts_loss: bool) {
+    fn wait_whole(&self, what: &str, accepts_loss: bool, time: Duration) {
         for node in 1..=self.nodes {
-            self.wait_status(node, what, Duration::from_secs(90), |s| {
+            self.wait_status(node, what, time, |s| {
                 (s["data_safe"]["level"] == "ok" || accepts_loss && s["problems"][0]["code"] == "blocks_lost")
                     && accepts_writes(s)
                     && s["current"] == true

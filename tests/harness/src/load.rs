@@ -5,16 +5,18 @@
 //! - One reads the files that other nodes have just finished.
 //! - One reads and writes *registers*: files with one growing number, which must never be smaller in a later read.
 //!
-//! The module `bulk` has the other kinds.
+//! The modules `bulk` and `names` have the other kinds.
 //!
 //! The load measures the duration of each call. An error is a failure, unless a fault on the node excuses it.
 
 mod bulk;
+mod names;
 pub mod watch;
 
 use crate::cluster::clock;
 use bulk::{Large, Pool};
 use cluster::prng::Prng;
+use names::{Counts, Trees};
 use oracle::op::pattern;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -30,8 +32,6 @@ use std::time::Duration;
 
 /// Number of file slots per node. A later file replaces an earlier one in the same slot.
 const SLOTS: u64 = 2000;
-/// The pause between the steps of a thread. The machine must have enough idle time to show which calls are held up.
-const PACE: Duration = Duration::from_millis(20);
 /// The number of problems that are printed. Further ones are only counted.
 const SHOWN_MAX: u64 = 40;
 
@@ -44,6 +44,19 @@ pub enum Kind {
     Scatter,
     /// Files that fill the pool, and then go.
     Pool,
+    /// Trees with ever new names, which one node builds and another removes.
+    Trees,
+    /// A counter and a log that all nodes change below a file lock.
+    Locks,
+}
+
+/// The pauses between the steps of each thread. The machine must have enough idle time to show which calls are held up.
+#[derive(Clone, Copy, Debug)]
+pub struct Pace {
+    /// After a step with one small file.
+    pub small: Duration,
+    /// After a step that writes many MiB.
+    pub large: Duration,
 }
 
 /// A call into a mount.
@@ -81,6 +94,7 @@ struct Node {
     files: Mutex<BTreeMap<u64, u64>>,
     /// The number of the newest acknowledged file.
     newest: AtomicU64,
+    trees: Mutex<Trees>,
 }
 
 #[derive(Default)]
@@ -96,6 +110,8 @@ struct Shared {
     registers: Vec<Register>,
     large: Vec<Mutex<Large>>,
     pool: Mutex<Pool>,
+    counts: Mutex<Counts>,
+    pace: Pace,
     /// The beginning of each thread's last successful step, by the thread's name.
     alive: Mutex<BTreeMap<String, Duration>>,
     /// The next number for a register or a large write. All later numbers are greater.
@@ -104,6 +120,8 @@ struct Shared {
     /// Whether all writers pause.
     rests: AtomicBool,
     calls: Mutex<Vec<Call>>,
+    /// Number of calls that have succeeded.
+    calls_made: AtomicU64,
     /// The call in which each thread is.
     open: Mutex<HashMap<ThreadId, Call>>,
     /// Number of acknowledged files and registers that were lost or had wrong contents.
@@ -146,7 +164,10 @@ fn same_mount(file: &File, path: &Path) -> bool {
 
 /// Gives this thread its own descriptors. Otherwise a program that another thread starts would inherit the files of the load.
 /// On a frozen node, it would hang while it closes them.
-fn stay_apart() {
+///
+/// # Panics
+/// If the kernel refuses.
+pub fn stay_apart() {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_FILES).expect("a thread can have descriptors of its own");
 }
 
@@ -155,7 +176,7 @@ impl Load {
     ///
     /// # Errors
     /// If its directories cannot be created.
-    pub fn start(mounts: Vec<PathBuf>, kinds: &[Kind], mib: u64) -> io::Result<Load> {
+    pub fn start(mounts: Vec<PathBuf>, kinds: &[Kind], mib: u64, pace: Pace) -> io::Result<Load> {
         let count = mounts.len();
         let first = mounts.first().cloned().unwrap_or_default();
         for node in 1..=count {
@@ -164,21 +185,31 @@ impl Load {
             register.write_all_at(&[0; 8], 0)?;
             register.sync_all()?;
         }
+        names::prepare(&first)?;
         File::open(first.join("load"))?.sync_all()?;
         File::open(&first)?.sync_all()?;
         let scattering = (1..).zip(&mounts).filter(|_| kinds.contains(&Kind::Scatter));
         let large = scattering.map(|(node, mount)| Large::create(mount, node, mib).map(Mutex::new)).collect::<io::Result<_>>()?;
-        let node = |mount| Node { mount, excused: AtomicU64::new(0), files: Mutex::default(), newest: AtomicU64::new(0) };
+        let node = |mount| Node {
+            mount,
+            excused: AtomicU64::new(0),
+            files: Mutex::default(),
+            newest: AtomicU64::new(0),
+            trees: Mutex::default(),
+        };
         let shared = Arc::new(Shared {
             nodes: mounts.into_iter().map(node).collect(),
             registers: (0..count).map(|_| Register::default()).collect(),
             large,
             pool: Mutex::default(),
+            counts: Mutex::default(),
+            pace,
             alive: Mutex::default(),
             next: AtomicU64::new(1),
             end: AtomicBool::new(false),
             rests: AtomicBool::new(false),
             calls: Mutex::default(),
+            calls_made: AtomicU64::new(0),
             open: Mutex::default(),
             losses: AtomicU64::new(0),
             failures: AtomicU64::new(0),
@@ -193,9 +224,21 @@ impl Load {
             if kinds.contains(&Kind::Scatter) {
                 load.spawn(format!("the overwriter on n{node}"), move |shared, name| shared.overwrite(name, node));
             }
+            if kinds.contains(&Kind::Trees) {
+                load.spawn(format!("the builder of trees on n{node}"), move |shared, name| {
+                    shared.repeat_writing(name, pace.small * 4, |number| shared.turn_trees(node, number));
+                });
+            }
+            if kinds.contains(&Kind::Locks) {
+                load.spawn(format!("the counter on n{node}"), move |shared, name| {
+                    shared.repeat_writing(name, pace.small * 2, |_| shared.count(node));
+                });
+            }
         }
         if kinds.contains(&Kind::Pool) {
-            load.spawn("the filler of the pool".into(), move |shared, name| shared.repeat_writing(name, |_| shared.breathe(mib)));
+            load.spawn("the filler of the pool".into(), move |shared, name| {
+                shared.repeat_writing(name, pace.large, |_| shared.breathe(mib));
+            });
         }
         Ok(load)
     }
@@ -239,6 +282,12 @@ impl Load {
         std::mem::take(&mut self.shared.calls.lock())
     }
 
+    /// The number of calls that have succeeded.
+    #[must_use]
+    pub fn calls_made(&self) -> u64 {
+        self.shared.calls_made.load(Ordering::SeqCst)
+    }
+
     /// The calls that have not ended yet.
     #[must_use]
     pub fn open_calls(&self) -> Vec<Call> {
@@ -263,7 +312,7 @@ impl Load {
     /// Reads all acknowledged files: the small ones on every node, and the large ones on one. Returns the number of files.
     pub fn check_all(&self) -> u64 {
         self.shared.rests.store(true, Ordering::SeqCst);
-        self.shared.check_bulk() + self.check(&self.files(), |_, _, _| true)
+        self.shared.check_bulk() + self.shared.check_trees() + self.check(&self.files(), |_, _, _| true)
     }
 
     fn files(&self) -> Vec<(usize, u64)> {
@@ -350,6 +399,7 @@ impl Shared {
         self.open.lock().remove(&thread);
         let ended = clock();
         self.calls.lock().push(Call { node, what, begun, ended });
+        self.calls_made.fetch_add(result.is_ok().into(), Ordering::SeqCst);
         if let Err(error) = &result
             && nanos(since) > self.nodes[node - 1].excused.load(Ordering::SeqCst)
         {
@@ -359,7 +409,7 @@ impl Shared {
     }
 
     /// Repeats a step until the load ends.
-    fn repeat(&self, name: &str, mut step: impl FnMut(u64) -> io::Result<()>) {
+    fn repeat(&self, name: &str, pause: Duration, mut step: impl FnMut(u64) -> io::Result<()>) {
         for count in 1.. {
             if self.end.load(Ordering::SeqCst) {
                 return;
@@ -368,13 +418,13 @@ impl Shared {
             if step(count).is_ok() {
                 self.alive.lock().insert(name.to_owned(), begun);
             }
-            std::thread::sleep(PACE);
+            std::thread::sleep(pause);
         }
     }
 
     /// Repeats a step that writes, except while the writers pause.
-    fn repeat_writing(&self, name: &str, mut step: impl FnMut(u64) -> io::Result<()>) {
-        self.repeat(name, |count| if self.rests.load(Ordering::SeqCst) { Ok(()) } else { step(count) });
+    fn repeat_writing(&self, name: &str, pause: Duration, mut step: impl FnMut(u64) -> io::Result<()>) {
+        self.repeat(name, pause, |count| if self.rests.load(Ordering::SeqCst) { Ok(()) } else { step(count) });
     }
 
     /// A number for a large write that no other one has.
@@ -384,13 +434,13 @@ impl Shared {
 
     fn overwrite(&self, name: &str, node: usize) {
         let mut rng = Prng::new(node as u64);
-        self.repeat_writing(name, |_| self.scatter(node, &mut rng));
+        self.repeat_writing(name, self.pace.large, |_| self.scatter(node, &mut rng));
     }
 
     fn write_files(&self, name: &str, node: usize) {
         let own = &self.nodes[node - 1];
         let dir = dir(&own.mount, node);
-        self.repeat_writing(name, |number| {
+        self.repeat_writing(name, self.pace.small, |number| {
             let new = dir.join("new");
             let file = self.call(node, "create", || File::create(&new))?;
             self.call(node, "write", || file.write_all_at(&content(node, number), 0))?;
@@ -405,7 +455,7 @@ impl Shared {
 
     fn read_files(&self, name: &str, node: usize) {
         let others: Vec<usize> = (1..=self.nodes.len()).filter(|other| *other != node || self.nodes.len() == 1).collect();
-        self.repeat(name, |count| {
+        self.repeat(name, self.pace.small, |count| {
             let writer = others[count as usize % others.len()];
             match self.nodes[writer - 1].newest.load(Ordering::SeqCst) {
                 0 => Ok(()),
@@ -455,7 +505,7 @@ impl Shared {
     fn use_registers(&self, name: &str, node: usize) {
         let mut held: BTreeMap<usize, File> = BTreeMap::new();
         let mut unsynced_since: BTreeMap<usize, Duration> = BTreeMap::new();
-        self.repeat(name, |count| {
+        self.repeat(name, self.pace.small, |count| {
             let at = count as usize % self.registers.len();
             let (register, path) = (&self.registers[at], self.nodes[node - 1].mount.join(format!("load/register-{}", at + 1)));
             // This descriptor stays open, so that the kernel can answer reads from its cached pages.

@@ -63,7 +63,7 @@ pub(super) struct Pool {
 }
 
 impl Shared {
-    fn next_node(&self, node: usize) -> usize {
+    pub(super) fn next_node(&self, node: usize) -> usize {
         node % self.nodes.len() + 1
     }
 

@@ -2,6 +2,7 @@
 //! `ci` runs them.
 
 use harness::cluster::run;
+use harness::sys::is_installed;
 use std::process::Command;
 use std::time::Duration;
 
@@ -24,4 +25,22 @@ fn heavy_loads_survive_slow_and_partial_networks() {
     let output = run(command, Duration::from_secs(300)).expect("it ends");
     println!("{}", output.text);
     assert_eq!(output.code, 0, "{}", output.errors);
+}
+
+#[test]
+#[ignore = "long: takes five minutes; alone, because it needs all processors"]
+fn a_short_soak_loses_and_leaks_nothing() {
+    if let Some(lacking) = ["curl", "redis-cli"].into_iter().find(|program| !is_installed(program)) {
+        assert!(std::env::var_os("PULSAR_TEST_ALL").is_none(), "{lacking} is not installed");
+        println!("the soak: not run, {lacking} is not installed");
+        return;
+    }
+    let csv = tempfile::NamedTempFile::new().unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_rounds"));
+    command.args(["--soak", "--seconds", "180", "--pace", "100", "--mib", "32", "--silence", "5", "--csv"]).arg(csv.path());
+    let output = run(command, Duration::from_secs(900)).expect("it ends");
+    println!("{}", output.text);
+    assert_eq!(output.code, 0, "{}", output.errors);
+    let samples = std::fs::read_to_string(csv.path()).unwrap();
+    assert!(samples.lines().filter(|line| line.contains(",n1,")).count() > 20, "{samples}");
 }

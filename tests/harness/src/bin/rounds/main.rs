@@ -20,18 +20,23 @@
 //!
 //! Every call must end, and `status` must not be content beside a call that has made no progress for 15 s. A fault may undo calls
 //! that no `fsync` has followed. The program acknowledges such losses, so that the load can write again.
+//!
+//! The module `soak` has the long run with all features.
+
+mod jobs;
+mod soak;
 
 use clap::{Parser, ValueEnum};
 use harness::FOUND;
 use harness::baddisk::BadDisk;
-use harness::cluster::{Options, RealCluster, clock};
+use harness::cluster::{HEAL_TIME, Options, RealCluster, clock};
 use harness::load::watch::Watch;
-use harness::load::{Call, Kind, Load, standstill};
+use harness::load::{Call, Kind, Load, Pace, standstill};
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// How long the load may take to continue after the cluster is healthy again.
@@ -44,14 +49,16 @@ const SUSPECT_TIME: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_secs(1);
 /// The epoch reaches all nodes within this time, so a later stall has another cause.
 const EPOCH_TIME: Duration = Duration::from_millis(100);
+/// In a soak, a step that writes many MiB is followed by this many pauses.
+const LARGE_PAUSES: u32 = 100;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Applies faults to a real cluster, and looks for lost files, wrong bytes and long pauses.
 #[derive(Parser)]
 #[command(after_help = harness::ENDS)]
 struct Args {
-    /// The faults to apply in turn.
-    #[arg(long, value_delimiter = ',', default_values = ["kill", "freeze", "cut", "power"])]
+    /// The faults to apply in turn [default: kill,freeze,cut,power; in a soak, all but power].
+    #[arg(long, value_delimiter = ',')]
     faults: Vec<Fault>,
     /// Total number of rounds.
     #[arg(long, default_value_t = 20)]
@@ -63,7 +70,7 @@ struct Args {
     #[arg(long, value_delimiter = ',', default_value = "small")]
     load: Vec<Kind>,
     /// The size of each large file, and of all files that fill the pool, in MiB.
-    #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u64).range(1..=2048))]
+    #[arg(long, default_value_t = 512, default_value_if("soak", "true", "96"), value_parser = clap::value_parser!(u64).range(1..=2048))]
     mib: u64,
     /// Number of nodes.
     #[arg(long, default_value_t = 3)]
@@ -74,6 +81,37 @@ struct Args {
     /// Where to keep the daemons' logs.
     #[arg(long)]
     logs: Option<PathBuf>,
+    /// Run all loads and all features for --seconds, and also fail if memory, descriptors, threads or space keep growing.
+    #[arg(long, requires = "seconds", conflicts_with = "load")]
+    soak: bool,
+    /// The pause between two steps of a load, in milliseconds. In a soak, all other pauses follow it [default in a soak: 250].
+    #[arg(long, default_value_t = 20, default_value_if("soak", "true", "250"), value_parser = clap::value_parser!(u64).range(1..=500))]
+    pace: u64,
+    /// Where a soak writes its samples.
+    #[arg(long, default_value = "soak.csv")]
+    csv: PathBuf,
+}
+
+impl Args {
+    fn faults(&self) -> Vec<Fault> {
+        match (self.faults.is_empty(), self.soak) {
+            (false, _) => self.faults.clone(),
+            (true, false) => vec![Fault::Kill, Fault::Freeze, Fault::Cut, Fault::Power],
+            (true, true) => soak::FAULTS.into(),
+        }
+    }
+
+    /// Refuses a soak that cannot work.
+    fn check_soak(&self) -> Result<(), String> {
+        if self.faults.contains(&Fault::Power) {
+            return Err("a soak needs daemons that live through it: leave out the fault 'power'".into());
+        }
+        if self.nodes < 3 || self.seconds < Some(60) {
+            return Err("a soak needs at least 3 nodes and 60 seconds".into());
+        }
+        let missing = soak::PROGRAMS.into_iter().find(|program| !harness::sys::is_installed(program));
+        missing.map_or(Ok(()), |program| Err(format!("a soak needs the program '{program}': install it")))
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -86,6 +124,12 @@ enum Fault {
     Crash,
     Restart,
     Power,
+}
+
+impl Fault {
+    fn ends_daemon(self) -> bool {
+        matches!(self, Fault::Kill | Fault::Crash | Fault::Restart | Fault::Power)
+    }
 }
 
 /// The results of all rounds with one fault.
@@ -107,6 +151,8 @@ struct Rounds {
     disks: Vec<BadDisk>,
     nodes: Vec<usize>,
     silence: Duration,
+    /// How long the copies may take to catch up after a fault.
+    heal_time: Duration,
     /// Whether a fault that may undo calls has just ended.
     forgives: AtomicBool,
     is_over: AtomicBool,
@@ -114,20 +160,27 @@ struct Rounds {
 
 impl Rounds {
     fn start(args: &Args) -> Result<Rounds, String> {
-        let netns = args.faults.iter().any(|fault| matches!(fault, Fault::Cut | Fault::Pair | Fault::Slow));
-        let disk_size = if args.load == [Kind::Small] { "1G" } else { "8G" };
+        let netns = args.soak || args.faults().iter().any(|fault| matches!(fault, Fault::Cut | Fault::Pair | Fault::Slow));
+        let small = Duration::from_millis(args.pace);
+        let (kinds, large, disk_size) = match &args.load[..] {
+            _ if args.soak => (Kind::value_variants(), small * LARGE_PAUSES, if args.mib <= 96 { "2600M" } else { "32G" }),
+            kinds @ [Kind::Small] => (kinds, small, "1G"),
+            kinds => (kinds, small, "8G"),
+        };
         let cluster = RealCluster::up(&Options { nodes: args.nodes, netns, disk_size, copies: 2, ..Options::default() });
         let nodes: Vec<usize> = (1..=args.nodes).collect();
         let mut disks = Vec::new();
-        if args.faults.contains(&Fault::Power) {
+        if args.faults().contains(&Fault::Power) {
             cluster.stop(&nodes);
             disks.extend(nodes.iter().map(|node| BadDisk::below(&cluster, *node)));
             cluster.start(&nodes);
         }
         cluster.wait_healthy();
-        let load = Load::start(cluster.mounts(), &args.load, args.mib).map_err(|e| format!("the load does not start: {e}"))?;
+        let load = Load::start(cluster.mounts(), kinds, args.mib, Pace { small, large })
+            .map_err(|e| format!("the load does not start: {e}"))?;
+        let heal_time = if args.soak { soak::HEAL_TIME } else { HEAL_TIME };
         let (forgives, is_over) = Default::default();
-        Ok(Rounds { load, cluster, disks, nodes, silence: Duration::from_secs(args.silence), forgives, is_over })
+        Ok(Rounds { load, cluster, disks, nodes, silence: Duration::from_secs(args.silence), heal_time, forgives, is_over })
     }
 
     /// The nodes whose calls may fail.
@@ -168,13 +221,17 @@ impl Rounds {
                 let status = self.cluster.pulsar(node, &["status", "-x"]).map(|output| output.text).unwrap_or_default();
                 eprintln!("n{node}: {what} never ends, and status says:\n{status}");
                 found += 1;
-                self.is_over.store(true, Ordering::SeqCst);
-                self.load.give_up();
-                // Only the end of its daemon frees the call.
-                self.cluster.kill(&self.nodes);
+                self.abort();
             }
         });
         found
+    }
+
+    /// Ends the run because a call is stuck. Only the end of its daemon frees the call.
+    fn abort(&self) {
+        self.is_over.store(true, Ordering::SeqCst);
+        self.load.give_up();
+        self.cluster.kill(&self.nodes);
     }
 
     /// Gives the empty space back to the pool, again and again. Prints how often the file system has grown and shrunk.
@@ -237,7 +294,7 @@ impl Rounds {
             }
         }
         self.forgives.store(!self.victims(fault, victim).is_empty(), Ordering::SeqCst);
-        cluster.wait_healthy();
+        cluster.wait_healthy_within(self.heal_time);
         self.load.settle(SETTLE_TIME)?;
         if self.forgives.swap(false, Ordering::SeqCst) {
             self.forgive();
@@ -249,8 +306,7 @@ impl Rounds {
         Ok(())
     }
 
-    fn round(&self, fault: Fault, turn: usize, tally: &mut Tally) -> Result<(), String> {
-        let victim = turn % self.nodes.len() + 1;
+    fn round(&self, fault: Fault, victim: usize, turn: usize, tally: &mut Tally) -> Result<(), String> {
         let victims = self.victims(fault, victim);
         let leader = self.cluster.status(victim).and_then(|status| Some(status["leader"].as_str()? == format!("n{victim}")));
         let lost = self.load.complaints().0;
@@ -298,9 +354,10 @@ impl Rounds {
         self.load.settle(SETTLE_TIME)?;
         let end = args.seconds.map(|seconds| clock() + Duration::from_secs(seconds));
         let mut rounds = (0..).take_while(|round| end.map_or(*round < args.rounds, |end| clock() < end));
+        let faults = args.faults();
         let result = rounds.try_for_each(|round| {
-            let fault = args.faults[round % args.faults.len()];
-            self.round(fault, round / args.faults.len(), tallies.entry(fault).or_default())
+            let (fault, turn) = (faults[round % faults.len()], round / faults.len());
+            self.round(fault, turn % self.nodes.len() + 1, turn, tallies.entry(fault).or_default())
         });
         println!("{} acknowledged files read at the end", self.load.check_all());
         result
@@ -351,7 +408,10 @@ fn run(args: &Args) -> Result<u64, String> {
     if let Some(dir) = &args.logs {
         std::fs::create_dir_all(dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
     }
-    let rounds = Rounds::start(args)?;
+    if args.soak {
+        args.check_soak()?;
+    }
+    let (rounds, found) = (Rounds::start(args)?, AtomicU64::new(0));
     let mut tallies: BTreeMap<Fault, Tally> = BTreeMap::new();
     let (mut result, stuck) = std::thread::scope(|scope| {
         let watch = scope.spawn(|| rounds.watch());
@@ -360,7 +420,8 @@ fn run(args: &Args) -> Result<u64, String> {
             scope.spawn(|| rounds.trim());
         }
         // The harness panics if the cluster does not recover. The logs matter most then.
-        let result = std::panic::catch_unwind(AssertUnwindSafe(|| rounds.play(args, &mut tallies)));
+        let play = || if args.soak { soak::play(&rounds, args, &mut tallies, &found) } else { rounds.play(args, &mut tallies) };
+        let result = std::panic::catch_unwind(AssertUnwindSafe(play));
         rounds.is_over.store(true, Ordering::SeqCst);
         (result.unwrap_or_else(|_| Err("the cluster does not recover".into())), watch.join().unwrap_or(1))
     });
@@ -380,17 +441,26 @@ fn run(args: &Args) -> Result<u64, String> {
         }
     }
     let (losses, failures) = rounds.load.complaints();
+    let mut found = losses + stuck + found.into_inner();
     if result.is_ok() {
         rounds.load.stop();
+    } else {
+        rounds.load.give_up();
+    }
+    if args.soak
+        && let Err(why) = soak::check_disks(&rounds.cluster, &rounds.nodes)
+    {
+        eprintln!("rounds: {why}");
+        found += 1;
     }
     if failures > 0 {
         result = result.and(Err(format!("{failures} calls failed on nodes that had no fault")));
     }
     match result {
-        Err(why) if losses + stuck == 0 => Err(why),
+        Err(why) if found == 0 => Err(why),
         result => {
             result.err().iter().for_each(|why| eprintln!("rounds: {why}"));
-            Ok(losses + stuck)
+            Ok(found)
         }
     }
 }
@@ -400,7 +470,7 @@ fn main() -> ExitCode {
     match run(&args) {
         Ok(0) => ExitCode::SUCCESS,
         Ok(found) => {
-            println!("{found} cases of lost or wrong acknowledged data, or of stuck calls");
+            println!("{found} cases of lost or wrong acknowledged data, of stuck calls, or of leaks");
             ExitCode::from(FOUND)
         }
         Err(why) => {
