@@ -42,7 +42,10 @@ impl Watch {
             }
             seen.dirty_bytes = dirty_bytes;
         }
-        let quiet = |call: &Call| call.ended - if call.what == LONG_CALL { call.begun.max(seen.progress) } else { call.begun };
+        let quiet = |call: &Call| {
+            // Each call has its own reading of the clock, so the progress can be later than its end.
+            call.ended.saturating_sub(if call.what == LONG_CALL { call.begun.max(seen.progress) } else { call.begun })
+        };
         let hidden = open().find(|call| quiet(call) >= QUIET_MAX).filter(|_| status.is_some_and(is_content));
         let found = hidden.map(|call| format!("n{node}: status is content, but {} is stuck for {:.0?}", call.what, quiet(call)));
         seen.content = if found.is_some() { seen.content + 1 } else { 0 };
@@ -65,6 +68,15 @@ mod tests {
             let call = Call { node: 1, what, begun: Duration::ZERO, ended: Duration::from_secs(*second) };
             watch.judge(1, Some(&status), &[call]).is_some()
         })
+    }
+
+    #[test]
+    fn calls_may_end_before_the_progress() {
+        let call = |what, ended| Call { node: 1, what, begun: Duration::ZERO, ended: Duration::from_millis(ended) };
+        let (mut watch, open) = (Watch::default(), [call(LONG_CALL, 20_000), call("rename", 20_001)]);
+        for dirty in [100 << 20, 50 << 20] {
+            assert_eq!(watch.judge(1, Some(&json!({"dirty_bytes": dirty})), &open), None);
+        }
     }
 
     #[test]
