@@ -1,7 +1,7 @@
 //! Tells a leak from noise, from a warm-up and from a single step.
 //!
 //! Only the second half of a run counts. It is cut into windows, and each window has a level: the median of its samples. A leak
-//! lifts most windows above the one before them, and it also lifts the late windows above the early ones.
+//! lifts most windows above the one before them, and it shows in both the third and the last quarter of the run.
 
 /// The number of windows. The median of their five differences ignores two steps.
 const WINDOWS: usize = 6;
@@ -24,8 +24,10 @@ pub fn growth(samples: &[(f64, f64)]) -> Option<f64> {
     }
     let window = |at: usize| &half[at * half.len() / WINDOWS..(at + 1) * half.len() / WINDOWS];
     let levels: Vec<f64> = (0..WINDOWS).map(|at| median(window(at).iter().map(|(_, value)| *value).collect())).collect();
-    let slope = |apart: usize| median(levels.windows(apart + 1).map(|span| (span[apart] - span[0]) / apart as f64).collect());
-    Some(slope(1).min(slope(WINDOWS / 2)) * WINDOWS as f64)
+    let usual = median(levels.windows(2).map(|pair| pair[1] - pair[0]).collect());
+    let quarters =
+        levels.chunks(WINDOWS / 2).map(|quarter| (quarter[quarter.len() - 1] - quarter[0]) / (quarter.len() - 1) as f64);
+    Some(quarters.fold(usual, f64::min) * WINDOWS as f64)
 }
 
 #[cfg(test)]
