@@ -32,8 +32,7 @@ fn heavy_loads_survive_slow_and_partial_networks() {
 fn a_short_soak_loses_and_leaks_nothing() {
     if let Some(lacking) = ["curl", "redis-cli"].into_iter().find(|program| !is_installed(program)) {
         assert!(std::env::var_os("PULSAR_TEST_ALL").is_none(), "{lacking} is not installed");
-        println!("the soak: not run, {lacking} is not installed");
-        return;
+        return harness::skip(&format!("the soak needs {lacking}"));
     }
     let csv = tempfile::NamedTempFile::new().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_rounds"));
