@@ -136,9 +136,9 @@ impl Store {
     /// Reads a value. `None` if no write of it has ever finished.
     pub(crate) async fn get<T: DeserializeOwned>(&self, key: &str) -> Outcome<Option<T>> {
         let what = || format!("cannot read {key} in file system {FS_NAME}");
-        match Box::pin(self.sheets(key)).await.context(what)? {
+        match Box::pin(self.read_both(key)).await.context(what)? {
             [FileContents::Torn, FileContents::Torn] => Err(Failure::new(format!("{}: it is damaged", what()))),
-            sheets => match sheets.into_iter().max_by_key(FileContents::sequence) {
+            both => match both.into_iter().max_by_key(FileContents::sequence) {
                 Some(FileContents::Whole(_, json)) => serde_json::from_slice(&json).context(what),
                 _ => Ok(None),
             },
@@ -157,7 +157,7 @@ impl Store {
             // An earlier write may have been given up before its flush. Its loss concerns nobody.
             let _ = self.0.fsync(file, false).await;
         }
-        let [a, b] = self.sheets(key).await?.map(|sheet| sheet.sequence());
+        let [a, b] = self.read_both(key).await?.map(|contents| contents.sequence());
         let (file, bytes) = (files[usize::from(a > b)], [heading(a.max(b) + 1, &json).as_bytes(), &json, b"\n"].concat());
         let (_, written) =
             self.0.write_with(file, At::Offset(0), Payload::new(0, &bytes), Terms { allowed, ..Terms::NONE }).await?;
@@ -206,23 +206,23 @@ impl Store {
         .map(|file| file.ino)
     }
 
-    async fn sheets(&self, key: &str) -> fs::Result<[FileContents; 2]> {
+    async fn read_both(&self, key: &str) -> fs::Result<[FileContents; 2]> {
         let (first, second) = (format!("{key}.a"), format!("{key}.b"));
-        let mut a = self.sheet(&first).await?;
+        let mut a = self.read_one(&first).await?;
         loop {
-            let b = self.sheet(&second).await?;
+            let b = self.read_one(&second).await?;
             if b != FileContents::Torn {
                 return Ok([a, b]);
             }
             // The writer may have finished the first file meanwhile.
-            let before = std::mem::replace(&mut a, self.sheet(&first).await?);
+            let before = std::mem::replace(&mut a, self.read_one(&first).await?);
             if a == before {
                 return Ok([a, b]);
             }
         }
     }
 
-    async fn sheet(&self, name: &str) -> fs::Result<FileContents> {
+    async fn read_one(&self, name: &str) -> fs::Result<FileContents> {
         let read = async { self.0.read(self.0.lookup(self.0.root(), name.as_bytes()).await?.ino, 0, BYTES_MAX).await };
         match read.await {
             Ok(data) => Ok(FileContents::of(&data.contiguous())),
@@ -241,11 +241,11 @@ mod tests {
         let [old, new] =
             [(1, &b"[1,2,3,4]"[..]), (3, b"[5]")].map(|(number, json)| [heading(number, json).as_bytes(), json].concat());
         for split in 0..=new.len() {
-            let sheet = FileContents::of(&[&new[..split], &old[split..]].concat());
+            let contents = FileContents::of(&[&new[..split], &old[split..]].concat());
             let expected = [(0, FileContents::of(&old)), (new.len(), FileContents::Whole(3, b"[5]".into()))];
             assert_eq!(
-                sheet,
-                expected.into_iter().find(|(at, _)| *at == split).map_or(FileContents::Torn, |(_, sheet)| sheet),
+                contents,
+                expected.into_iter().find(|(at, _)| *at == split).map_or(FileContents::Torn, |(_, contents)| contents),
                 "{split}"
             );
         }

@@ -63,7 +63,7 @@ impl MountBlocklist {
     }
 
     /// The units that had blocked processes since the last call.
-    pub(crate) fn take_sightings(&self) -> BlockedUnits {
+    pub(crate) fn take_blocked_units(&self) -> BlockedUnits {
         let blocked_units = &mut self.found.lock().blocked_units;
         BlockedUnits { lost_at: blocked_units.lost_at, units: std::mem::take(&mut blocked_units.units) }
     }

@@ -23,7 +23,7 @@ pub(crate) struct Held {
     pub(super) mounted: Remembered,
     fd_keeper: FdKeeper,
     mount_fds: MountFds,
-    /// The inodes of `loss`. The keeper adds those whose pages it refuses later, and the mount must then report again.
+    /// The inodes of `loss`. The descriptor keeper adds those whose pages it refuses later. The mount then reports again.
     recorded: BTreeSet<u64>,
 }
 

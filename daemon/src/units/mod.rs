@@ -100,7 +100,7 @@ pub(crate) async fn restart_blocked(settings: Settings, blocklist: Arc<MountBloc
     let mut restarts = Restarts::new(settings.restart_units);
     restarts.add(BlockedUnits { lost_at: Duration::ZERO, units: noted.clone() });
     loop {
-        restarts.add(blocklist.take_sightings());
+        restarts.add(blocklist.take_blocked_units());
         if restarts.is_busy() || !noted.is_empty() {
             let (file, events) = (file.clone(), events.clone());
             let step = tokio::task::spawn_blocking(move || {

@@ -6,7 +6,7 @@
 //!    [`Unanswered`]. If the old process could not list those, the new one calls [`requeue`], which needs Linux 6.9.
 //! 3. It reads the mount's `inherited` as after a crash, and serves the requests that have waited.
 //!
-//! Excludes: how descriptors and the farewell travel (the daemon), and the locks themselves (`sld::SavedLocks`).
+//! Excludes: how descriptors and the [`SavedMount`] travel (the daemon), and the locks themselves (`sld::SavedLocks`).
 
 use super::mount_state::MountState;
 use crate::kernel::cached::saved::Removed;

@@ -164,7 +164,7 @@ pub(crate) async fn own(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
             let mut calls = Vec::new();
             tokio::select! {
                 biased;
-                Some(result) = results.recv() => owner.end_chore(result).await?,
+                Some(result) = results.recv() => owner.end_job(result).await?,
                 () = tokio::task::yield_now(), if !owner.backlog.is_empty() => {}
                 _ = inbox.recv_many(&mut calls, BATCH.1), if owner.backlog.is_empty() => owner.backlog.extend(calls),
                 () = sleep_until(next) => {}
@@ -173,7 +173,7 @@ pub(crate) async fn own(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
     };
     let beside = async {
         while let Some(job) = todo.recv().await {
-            let _ = done.send(Box::pin(do_chore(writer, job)).await);
+            let _ = done.send(Box::pin(do_job(writer, job)).await);
         }
         std::future::pending().await
     };
@@ -184,7 +184,7 @@ pub(crate) async fn own(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
     }
 }
 
-async fn do_chore(writer: Writer<'_>, job: BackgroundJob) -> Outcome<Volume> {
+async fn do_job(writer: Writer<'_>, job: BackgroundJob) -> Outcome<Volume> {
     let (mut volume, snapshot, memory) = match job {
         BackgroundJob::Free(mut volume) | BackgroundJob::Reserve(mut volume) => {
             if matches!(job, BackgroundJob::Free(_)) {
@@ -333,8 +333,8 @@ impl Owner<'_> {
         }
     }
 
-    /// A chore that fails, as on a full pool, leaves the journal as it is.
-    async fn end_chore(&mut self, result: Outcome<Volume>) -> Outcome<()> {
+    /// A job that fails, as on a full pool, leaves the journal as it is.
+    async fn end_job(&mut self, result: Outcome<Volume>) -> Outcome<()> {
         let Upkeep::Compacting(data, later) = std::mem::replace(&mut self.upkeep, Upkeep::Idle) else { return result.map(drop) };
         self.upkeep = Upkeep::Freeing;
         let writer = self.journal.writer;

@@ -71,7 +71,7 @@ struct LeaderState<'a> {
 
 struct Leader<'a> {
     home: &'a BuiltinTerm<'a>,
-    book: Mutex<LeaderState<'a>>,
+    leader_state: Mutex<LeaderState<'a>>,
     /// Counts the changes of the state.
     changes: watch::Sender<u64>,
     log_files: Files<'a>,
@@ -154,7 +154,7 @@ pub(crate) async fn lead(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
     let images = reader.into_journal(home.is_held, home.seed()).await?.into();
     let replicas = usize::from(home.service.spec.parts() - 1);
     let voter = ReplyVoter::new(log, image, replicas);
-    let book = LeaderState {
+    let leader_state = LeaderState {
         voter,
         ids,
         journal,
@@ -165,8 +165,15 @@ pub(crate) async fn lead(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
         trials: Trials::default(),
     }
     .into();
-    let leader =
-        Leader { home, book, changes: watch::Sender::new(0), log_files, image_files, images, last_serial: AtomicU64::new(1) };
+    let leader = Leader {
+        home,
+        leader_state,
+        changes: watch::Sender::new(0),
+        log_files,
+        image_files,
+        images,
+        last_serial: AtomicU64::new(1),
+    };
     leader.change(|_| {}).await?;
     let (searches, searched) = mpsc::channel(SEARCHES_MAX);
     let mut tasks: Vec<BoxFuture<'_, Outcome<Infallible>>> = vec![
@@ -199,23 +206,25 @@ impl<'a> Leader<'a> {
 
     /// Changes the leader's state, and makes the new entries durable.
     async fn change<T>(&self, change: impl FnOnce(&mut LeaderState<'a>) -> T) -> Outcome<T> {
-        let mut book = self.book.lock().await;
-        let result = change(&mut book);
-        self.settle(&mut book).await.map(|()| result)
+        let mut leader_state = self.leader_state.lock().await;
+        let result = change(&mut leader_state);
+        self.settle(&mut leader_state).await.map(|()| result)
     }
 
-    async fn settle(&self, book: &mut LeaderState<'a>) -> Outcome<()> {
-        while let Some(entry) = book.voter.next_entry() {
-            book.add(entry);
+    async fn settle(&self, leader_state: &mut LeaderState<'a>) -> Outcome<()> {
+        while let Some(entry) = leader_state.voter.next_entry() {
+            leader_state.add(entry);
         }
-        if !book.record.is_empty() {
-            book.journal.append(&std::mem::take(&mut book.record)).await?;
-            while let Some(callers) = book.waiters.first_entry().filter(|first| *first.key() < book.voter.log.decided) {
-                let answer = answer_in(&book.voter.log, *callers.key());
+        if !leader_state.record.is_empty() {
+            leader_state.journal.append(&std::mem::take(&mut leader_state.record)).await?;
+            while let Some(callers) =
+                leader_state.waiters.first_entry().filter(|first| *first.key() < leader_state.voter.log.decided)
+            {
+                let answer = answer_in(&leader_state.voter.log, *callers.key());
                 callers.remove().iter().for_each(|caller| self.answer(caller, &answer));
             }
         }
-        for (member, fault) in book.voter.news.drain(..) {
+        for (member, fault) in leader_state.voter.news.drain(..) {
             let name = &self.home.service.name;
             let text = format!("member {} of troupe {name} is rebuilt, because its program {fault}", member + 1);
             self.home.services.node.events().add_about(Some(name.to_string()), Kind::MemberReplaced, true, text);
@@ -227,17 +236,22 @@ impl<'a> Leader<'a> {
     async fn follow_catalog(&self) -> Outcome<Infallible> {
         loop {
             let world = self.home.services.world.borrow().clone().unwrap_or_default();
-            let roster = self.change(|book| {
+            let roster = self.change(|leader_state| {
                 let own = world.catalog.get(&self.home.service.name).filter(|own| own.born == self.home.service.born);
-                own.iter().for_each(|own| book.voter.want(own.edition, &own.spec.command, own.excused == own.edition));
+                own.iter().for_each(|own| leader_state.voter.want(own.edition, &own.spec.command, own.excused == own.edition));
                 for (member, part) in world.catalog.parts(&self.home.service.name).skip(1).enumerate() {
                     if own.is_some() && world.holder(&part.group).is_none() {
-                        book.voter.set_present(member, false);
+                        leader_state.voter.set_present(member, false);
                     }
                 }
-                book.voter.log.shrink_to(WINDOW.0, WINDOW.1);
-                let is_diverging = book.disagreements.get(DIVERGING.0 - 1).is_some_and(|at| at.elapsed() < DIVERGING.1);
-                Roster { is_diverging, log_bytes: book.journal.bytes(), differs: book.trials.differs, ..book.voter.roster() }
+                leader_state.voter.log.shrink_to(WINDOW.0, WINDOW.1);
+                let is_diverging = leader_state.disagreements.get(DIVERGING.0 - 1).is_some_and(|at| at.elapsed() < DIVERGING.1);
+                Roster {
+                    is_diverging,
+                    log_bytes: leader_state.journal.bytes(),
+                    differs: leader_state.trials.differs,
+                    ..leader_state.voter.roster()
+                }
             });
             self.home.report(Figures::Troupe(roster.await?));
             sleep(TICK).await;
@@ -255,29 +269,32 @@ impl<'a> Leader<'a> {
                 Some(first) => first,
                 None => inbox.recv().await.ok_or_else(|| Failure::new("another term has begun"))?,
             };
-            let (mut book, mut old) = (self.book.lock().await, Vec::new());
-            let (log, lacks_space) = (&book.voter.log, |journal: &Journal<'_>| journal.free_space() < SPARE_BYTES);
+            let (mut leader_state, mut old) = (self.leader_state.lock().await, Vec::new());
+            let (log, lacks_space) = (&leader_state.voter.log, |journal: &Journal<'_>| journal.free_space() < SPARE_BYTES);
             let (mut count, mut bytes) = (log.end() - log.decided, log.bytes_from(log.decided));
-            if lacks_space(&book.journal) && full_until <= Instant::now() && book.journal.reserve(SPARE_BYTES).await.is_err() {
+            if lacks_space(&leader_state.journal)
+                && full_until <= Instant::now()
+                && leader_state.journal.reserve(SPARE_BYTES).await.is_err()
+            {
                 full_until = Instant::now() + SLACK;
             }
-            let left = self.home.spec(Spec::max_log).unwrap_or(u64::MAX).saturating_sub(book.journal.bytes());
+            let left = self.home.spec(Spec::max_log).unwrap_or(u64::MAX).saturating_sub(leader_state.journal.bytes());
             // Each call that waits may get a reply of the largest size.
             let most = (left / super::LINE_BYTES_MAX as u64).clamp(UNDECIDED_MIN, UNDECIDED.0);
             next = Some(first);
             while count < most
                 && bytes < UNDECIDED.1
-                && book.record.len() < super::LINE_BYTES_MAX
+                && leader_state.record.len() < super::LINE_BYTES_MAX
                 && let Some(caller) = next.take()
             {
                 (count, bytes, next) = (count + 1, bytes + caller.body.len(), inbox.try_recv().ok());
-                let has_space = !lacks_space(&book.journal) && (book.record.len() as u64) < left;
-                old.extend(self.admit(&mut book, caller, has_space));
+                let has_space = !lacks_space(&leader_state.journal) && (leader_state.record.len() as u64) < left;
+                old.extend(self.admit(&mut leader_state, caller, has_space));
             }
-            self.settle(&mut book).await?;
+            self.settle(&mut leader_state).await?;
             drop(changes.borrow_and_update());
-            let has_majority = book.voter.roster().has_majority;
-            drop(book);
+            let has_majority = leader_state.voter.roster().has_majority;
+            drop(leader_state);
             old.into_iter().for_each(|search| _ = searches.try_send(search));
             if count >= most || bytes >= UNDECIDED.1 {
                 let _ = changes.changed().await;
@@ -288,11 +305,11 @@ impl<'a> Leader<'a> {
     }
 
     /// Logs a new call, or answers a repeated one. Returns the caller if only the journal has its verdict.
-    fn admit(&self, book: &mut LeaderState<'a>, caller: Incoming, has_space: bool) -> Option<Search> {
+    fn admit(&self, leader_state: &mut LeaderState<'a>, caller: Incoming, has_space: bool) -> Option<Search> {
         let mut call: Call = postcard::from_bytes(&caller.body).ok()?;
         let id =
             call.id.get_or_insert_with(|| [b"node ", &encode(&(caller.ticket.caller, caller.ticket.number))[..]].concat().into());
-        let (log, found) = (&book.voter.log, book.ids.find(id));
+        let (log, found) = (&leader_state.voter.log, leader_state.ids.find(id));
         let index = found.map_or(log.end(), |(index, _)| index);
         let answer = match found {
             Some((_, known)) if known.line != Digest::of(&call.line) => Err(Refusal::Conflict),
@@ -303,15 +320,15 @@ impl<'a> Leader<'a> {
                 }
             }
             // The refusal is not in the log, so the call must never enter it in this term.
-            None if !has_space || book.refused.recall(caller.ticket) != Recall::New => {
-                book.refused.remember(caller.ticket, Bytes::new());
+            None if !has_space || leader_state.refused.recall(caller.ticket) != Recall::New => {
+                leader_state.refused.remember(caller.ticket, Bytes::new());
                 Err(Refusal::Full)
             }
             _ => {
                 if found.is_none() {
-                    book.add(Entry::Call(call));
+                    leader_state.add(Entry::Call(call));
                 }
-                let callers = book.waiters.entry(index).or_default();
+                let callers = leader_state.waiters.entry(index).or_default();
                 callers
                     .retain(|other| (other.ticket.caller, other.ticket.number) != (caller.ticket.caller, caller.ticket.number));
                 callers.push(caller);
@@ -340,7 +357,7 @@ impl<'a> Leader<'a> {
         loop {
             let _ = changes.changed().await;
             let wanted = {
-                let LeaderState { voter, .. } = &*self.book.lock().await;
+                let LeaderState { voter, .. } = &*self.leader_state.lock().await;
                 let (index, first) = (voter.log.decided, voter.log.get(voter.log.decided));
                 voter
                     .nested_call()
@@ -349,9 +366,9 @@ impl<'a> Leader<'a> {
             };
             let Some((nested, index, count, callers)) = wanted else { continue };
             let answer = self.call_other(&nested, (index, count), callers).await;
-            self.change(|book| {
-                if book.voter.log.decided == index {
-                    book.add(Entry::Nested(nested.digest(), answer));
+            self.change(|leader_state| {
+                if leader_state.voter.log.decided == index {
+                    leader_state.add(Entry::Nested(nested.digest(), answer));
                 }
             })
             .await?;
@@ -407,9 +424,9 @@ impl<'a> Leader<'a> {
     /// Like `ask`, and tells the voter the result.
     async fn order(&self, member: usize, act: Act) -> Outcome<Option<Report>> {
         let report = self.ask(member, act).await;
-        self.change(|book| match &report {
-            Some(report) => book.voter.hear(member, report.state.clone(), Instant::now()),
-            None => book.voter.set_present(member, false),
+        self.change(|leader_state| match &report {
+            Some(report) => leader_state.voter.hear(member, report.state.clone(), Instant::now()),
+            None => leader_state.voter.set_present(member, false),
         })
         .await?;
         Ok(report)
@@ -417,8 +434,9 @@ impl<'a> Leader<'a> {
 
     /// Lets a member replay the first calls on a second program, and notes whether the replies fit.
     async fn try_replay(&self, member: usize, calls: Index) -> Outcome<()> {
-        let (version, has_image) =
-            self.change(|book| (book.voter.log.version.clone(), book.voter.usable_image().is_some())).await?;
+        let (version, has_image) = self
+            .change(|leader_state| (leader_state.voter.log.version.clone(), leader_state.voter.usable_image().is_some()))
+            .await?;
         let mut replay = Replay { reader: self.log_files.read().await?, log: Log::default() };
         let log = replay.reach(0).await?;
         let trial = Trial { steps: log.steps(0, calls.min(log.decided), version.excused, |_| true), command: version.command };
@@ -432,14 +450,14 @@ impl<'a> Leader<'a> {
                 break;
             }
         }
-        self.change(|book| book.trials.differs = differs).await
+        self.change(|leader_state| leader_state.trials.differs = differs).await
     }
 
     async fn direct(&self, member: usize) -> Outcome<Infallible> {
         let (mut changes, mut replay, mut look_at) = (self.changes.subscribe(), None::<Replay<'_>>, Instant::now());
         loop {
             let (plan, trial) = {
-                let LeaderState { voter, trials, .. } = &mut *self.book.lock().await;
+                let LeaderState { voter, trials, .. } = &mut *self.leader_state.lock().await;
                 drop(changes.borrow_and_update());
                 let plan = voter.plan(member, Instant::now());
                 let is_free = matches!(plan, Plan::Rest) && voter.can_try(member);
@@ -469,7 +487,7 @@ impl<'a> Leader<'a> {
                 Plan::Restore => self.load_image(member).await?,
                 Plan::Save => {
                     let image = self.save_image(member).await?;
-                    self.change(|book| book.voter.saved(member, image)).await?;
+                    self.change(|leader_state| leader_state.voter.saved(member, image)).await?;
                     continue;
                 }
                 Plan::Quit => Act::Quit,
@@ -500,7 +518,9 @@ impl<'a> Leader<'a> {
     async fn save_image(&self, member: usize) -> Outcome<Result<Image, String>> {
         let (mut journal, silent) = (self.images.lock().await, || Err("has not answered".to_owned()));
         let (state, size) = match self.order(member, Act::Save).await? {
-            Some(Report { state, image: Ok((size @ 1.., _)) }) if self.book.lock().await.voter.accepts_image(member, &state) => {
+            Some(Report { state, image: Ok((size @ 1.., _)) })
+                if self.leader_state.lock().await.voter.accepts_image(member, &state) =>
+            {
                 (state, size)
             }
             Some(Report { image: Err(why), .. }) => return Ok(Err(why)),

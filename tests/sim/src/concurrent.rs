@@ -422,7 +422,7 @@ pub(super) struct Programs {
     shared: Arc<Shared>,
     tasks: Vec<Vec<JoinHandle<()>>>,
     /// The node that runs the check and the collector beside its programs.
-    keeper: Option<usize>,
+    checker: Option<usize>,
     /// The snapshots, if the nodes take some.
     gallery: Option<Arc<Gallery>>,
     segments: Option<Arc<Segments>>,
@@ -432,7 +432,7 @@ pub(super) struct Programs {
 impl Programs {
     pub(super) fn new(shared: Arc<Shared>, world: &World) -> Programs {
         let tasks = (0..world.len()).map(|_| Vec::new()).collect();
-        Programs { shared, keeper: None, gallery: None, segments: None, tasks, taps: world.taps.clone() }
+        Programs { shared, checker: None, gallery: None, segments: None, tasks, taps: world.taps.clone() }
     }
 
     /// Starts a short script of each kind on a node, if it is up.
@@ -494,7 +494,7 @@ impl Programs {
         if let Some(segments) = self.segments.clone() {
             self.tasks[node].push(tokio::spawn(segments.work(self.shared.clone(), node, fs.clone(), world.rng.fork())));
         }
-        if self.keeper == Some(node) {
+        if self.checker == Some(node) {
             self.tasks[node].push(tokio::spawn(check_and_collect(self.shared.clone(), fs)));
         }
         Ok(())
@@ -507,7 +507,7 @@ impl Programs {
 
     /// Whether a node that is cut off now can prove at its return that no other node has used its files.
     fn expect_proof(&self, world: &World) -> bool {
-        let visits_all = self.keeper.is_some_and(|node| node < world.len()) || self.gallery.is_some();
+        let visits_all = self.checker.is_some_and(|node| node < world.len()) || self.gallery.is_some();
         !visits_all && world.is_steady()
     }
 
@@ -537,7 +537,7 @@ pub async fn run(
     let shared = Arc::new(Shared::new(nodes, no_fsync));
     let mut programs = Programs::new(shared.clone(), world);
     programs.gallery = gallery;
-    programs.keeper = Some(world.rng.clone().below(2 * nodes as u64) as usize);
+    programs.checker = Some(world.rng.clone().below(2 * nodes as u64) as usize);
     world.has_moved |= world.is_pooled();
     prepare(world, &programs).await?;
     // This choice leaves the random numbers of the other runs alone.
@@ -545,7 +545,7 @@ pub async fn run(
     let is_planted = world.planted == Some(Planted::CollectedEarlyData);
     if choice.below(3) == 0 || is_planted {
         // Three of four such runs have a collector.
-        programs.keeper = programs.keeper.filter(|_| !is_planted && choice.percent(50)).or(Some(0));
+        programs.checker = programs.checker.filter(|_| !is_planted && choice.percent(50)).or(Some(0));
         let segments = Segments::make(&*world.fs(0).ok_or("no file system")?, nodes).await.map_err(|e| e.to_string())?;
         let mut taps = world.taps.lock();
         (taps.shared_file, taps.early_delay) = (Some(segments.ino), Duration::from_millis(300 * choice.below(4)));
