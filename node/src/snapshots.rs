@@ -190,7 +190,7 @@ impl Node {
             attempts += 1;
             if began.elapsed() > TRYING_MAX && self.sld.awaited().is_none() && (tried.is_err() || attempts >= ATTEMPTS_MIN) {
                 let why =
-                    tried.err().map_or_else(|| "other cuts or a change of the cluster came first".into(), |why| why.message);
+                    tried.err().map_or_else(|| "other snapshots or a change of the cluster came first".into(), |why| why.message);
                 bail!("no snapshot was taken: {why}; see 'pulsar status', and try again");
             }
             sleep(PAUSE).await;

@@ -54,7 +54,7 @@ impl Config {
         let areas = self.disks.iter().filter(|(id, _)| self.serves(**id)).flat_map(|(_, disk)| &disk.waste);
         match areas.map(|area| u64::from(area.blocks) / 256).sum::<u64>() {
             0 => String::new(),
-            mib => format!(". The nodes are still clearing {mib} MiB of old copies; try again in some minutes"),
+            mib => format!(". The nodes are still zeroing {mib} MiB of old copies; try again in some minutes"),
         }
     }
 

@@ -90,7 +90,7 @@ impl Mounts {
 
     /// Returns the number of files that programs must open again.
     async fn revive(self: &Arc<Self>, Held { mounted, fd_keeper, mount_fds, recorded }: Held) -> Outcome<usize> {
-        let what = || "cannot take it from its holder".to_owned();
+        let what = || "cannot take it from pulsar-holder".to_owned();
         // These can wait for long. Meanwhile the descriptor keeper lets users kill programs and unmount.
         self.until_recovered().await?;
         self.server(mounted.source().fs).await?;

@@ -219,7 +219,7 @@ impl Commands {
         match successor {
             Ok(_) => descriptors::store(&handover.fds).context(|| "cannot pass the mounts to systemd".into())?,
             // In systemd's store, nothing would limit the time that programs wait.
-            Err(e) if handover.has_fd_keepers => tracing::warn!("the mounts stay with their holders, as after a crash: {e}"),
+            Err(e) if handover.has_fd_keepers => tracing::warn!("the mounts stay with pulsar-holder, as after a crash: {e}"),
             Err(e) => return Err(e),
         }
         std::process::exit(0)
@@ -232,7 +232,7 @@ impl Commands {
         let _ = tokio::time::timeout(JOIN_MAX, self.mounts.resumed()).await;
         // Wrong settings may be what keeps this daemon out of its cluster, so this restart needs no majority.
         if let Some(holds) = self.mounts.leave_untouched().await {
-            tracing::info!("pulsard is restarting, and leaves its mounts with their holders");
+            tracing::info!("pulsard is restarting, and leaves its mounts with pulsar-holder");
             return Ok(Handover { fds: Named::new(), has_fd_keepers: true, _paused: Vec::new(), _holds: holds, _services: None });
         }
         let late = || Failure::new("this node cannot finish its programs' requests now; see 'pulsar status'");

@@ -656,7 +656,7 @@ mod tests {
         drop(end);
         let began = tokio::time::Instant::now();
         while mount_states() > before {
-            assert!(began.elapsed() < Duration::from_secs(10), "the ledger stays open");
+            assert!(began.elapsed() < Duration::from_secs(10), "the mount state stays open");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }

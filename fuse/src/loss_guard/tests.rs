@@ -153,7 +153,7 @@ async fn blocking_outlives_daemons_not_its_session() {
     assert!(passes(&first, program.source()).await);
     let last = after_crash(&after_crash(&after_crash(&first)));
     last.survey_after(Ticks(10 * BLOCKED_TIME.0));
-    assert!(!passes(&last, program.source()).await, "no time ends a bar that has refused nothing");
+    assert!(!passes(&last, program.source()).await, "no time unblocks a session before its first refusal");
     drop(program);
     last.survey_after(Ticks(1));
     assert_eq!(last.mount_state.facts(), []);

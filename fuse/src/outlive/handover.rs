@@ -88,7 +88,7 @@ impl Pausable for Context {
             return Err(io::Error::other(why));
         }
         self.settle_losses();
-        let mount_state = self.mount_state.descriptor().ok_or_else(|| io::Error::other("the mount has no ledger"))?;
+        let mount_state = self.mount_state.descriptor().ok_or_else(|| io::Error::other("the mount has no shared state"))?;
         // The next daemon could not refuse an incomplete mount state without losing the mount.
         MountState::open(mount_state.as_fd())?;
         let (opened, removed, twins) = (self.handles.last_opened(), self.cache.all_removed(), self.twins.save());

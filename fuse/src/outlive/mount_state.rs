@@ -261,7 +261,7 @@ impl MountState {
     pub fn open(fd: BorrowedFd<'_>) -> io::Result<MountState> {
         let slots = Slots::open(fd.try_clone_to_owned()?)?;
         if head(&slots, Head::Magic).load(SeqCst) != MAGIC {
-            return Err(io::Error::other("the ledger has overflowed, or comes from a version that is too different"));
+            return Err(io::Error::other("the mount state has overflowed, or comes from a version that is too different"));
         }
         let facts: HashMap<Fact, Slot> = used(&slots).filter_map(|(slot, words)| Some((Fact::decode(words)?, slot))).collect();
         let free: Vec<Slot> = used(&slots).filter(|(_, words)| words[0] == 0).map(|(slot, _)| slot).collect();

@@ -41,7 +41,7 @@ impl Slots {
     pub(super) fn open(fd: OwnedFd) -> io::Result<Slots> {
         let file = File::from(fd);
         if file.metadata()?.len() != BYTES.get() as u64 {
-            return Err(io::Error::other("the ledger has another size than this version expects"));
+            return Err(io::Error::other("the mount state has another size than this version expects"));
         }
         // SAFETY: the kernel chooses an unused address. The file has the size of the mapping, and no process truncates it.
         let start = unsafe { mmap(None, BYTES, ProtFlags::PROT_READ | ProtFlags::PROT_WRITE, MapFlags::MAP_SHARED, &file, 0) }?;

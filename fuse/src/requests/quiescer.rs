@@ -233,7 +233,7 @@ mod tests {
         std::thread::sleep(Duration::from_millis(20));
         quiescer.open();
         drop(kernel);
-        assert!(reader.join().unwrap(), "no request has met the shut door");
+        assert!(reader.join().unwrap(), "no request has met the shut quiescer");
     }
 
     #[tokio::test(start_paused = true)]

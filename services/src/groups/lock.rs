@@ -75,7 +75,7 @@ impl Lock {
     pub(crate) async fn holder(self, node: &Node) -> Outcome<Option<(NodeId, Term)>> {
         let locks = node.locks().0;
         let answer = locks.query(self.target(), u64::MAX, self.range(), LockKind::Write).await;
-        match answer.context(|| "cannot find the owner of a seat".into())? {
+        match answer.context(|| "cannot find the owner of a resource group".into())? {
             LockAnswer::Conflict(lock) => Ok(Some((lock.owner.node, Term(lock.pid)))),
             _ => Ok(None),
         }

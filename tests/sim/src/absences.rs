@@ -139,7 +139,7 @@ impl Round<'_> {
         if self.twist == Twist::Snapshot {
             // The first snapshot raises the feature level, which needs all nodes.
             let node = self.world.node(self.witness).ok_or("the witness is down")?;
-            let first = within("a cut", snapshots::take(node.clone(), self.world.rng.next_u64())).await??;
+            let first = within("a snapshot", snapshots::take(node.clone(), self.world.rng.next_u64())).await??;
             within("a deletion", snapshots::delete(&node, [first.number])).await??;
         }
         for node in self.absent.clone() {
@@ -274,7 +274,7 @@ impl Round<'_> {
             }
             Twist::Snapshot => {
                 let node = self.world.node(self.witness).ok_or("the witness is down")?;
-                self.snapshot = Some(within("a cut", snapshots::take(node, self.world.rng.next_u64())).await??);
+                self.snapshot = Some(within("a snapshot", snapshots::take(node, self.world.rng.next_u64())).await??);
                 self.weaken(Verdict::MustDropAll);
             }
             Twist::Fill => self.fill().await?,

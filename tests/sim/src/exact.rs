@@ -270,7 +270,7 @@ impl Run<'_> {
             return Err(format!("no other node has used the files of n{}, but its return ends with {report:?}", victim + 1));
         }
         if let Some((album, snapshot_point)) = album.as_mut().zip(snapshot_point) {
-            let taken = tokio::time::timeout(PATIENCE, snapshot_point).await.map_err(|_| "a cut does not finish")?;
+            let taken = tokio::time::timeout(PATIENCE, snapshot_point).await.map_err(|_| "a snapshot does not finish")?;
             album.add(world, taken.map_err(|e| e.to_string())?, oracle, comparer)?;
         }
         worked

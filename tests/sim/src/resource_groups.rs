@@ -249,7 +249,7 @@ impl<'a> Run<'a> {
         else {
             return if is_sure { Err(format!("n{} cannot hand over", node + 1)) } else { Ok(()) };
         };
-        self.world.cover("restart with seats");
+        self.world.cover("restart with resource groups");
         self.world.kill(node);
         let saved_locks = if outcome == 1 { Default::default() } else { saved_locks };
         let has_locks = services::has_resource_groups(&saved_locks);

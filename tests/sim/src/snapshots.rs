@@ -106,7 +106,7 @@ impl Album {
                 within("a deletion", delete(&node, [self.all.remove(which).0.number])).await?
             }
             0 | 1 => {
-                let taken = within("a cut", take(node, world.rng.next_u64())).await?;
+                let taken = within("a snapshot", take(node, world.rng.next_u64())).await?;
                 return self.add(world, taken, oracle, comparer);
             }
             2 if which < self.all.len() => return self.check(world, on, which).await,

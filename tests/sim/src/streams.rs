@@ -151,7 +151,7 @@ async fn write_around(world: &mut World, meanwhile: impl AsyncFnOnce(&mut World)
 fn a_snapshot_discards_early_data() {
     with_cluster(3, async |world| {
         let snapshot_point =
-            async |world: &mut World| drop(super::snapshots::take(world.node(1).expect("a node"), 1).await.expect("a cut"));
+            async |world: &mut World| drop(super::snapshots::take(world.node(1).expect("a node"), 1).await.expect("a snapshot"));
         let (file, leaked) = write_around(world, snapshot_point).await?;
         let fs = world.fs(1).expect("a node");
         assert_eq!(

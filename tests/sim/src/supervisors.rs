@@ -155,7 +155,7 @@ impl Floor {
         for (node, host) in self.hosts.iter().enumerate() {
             for (group, supervisor) in &host.supervisors {
                 let mut things =
-                    Vec::from_iter((host.clock.now() < supervisor.core.until()).then(|| format!("a permit for {group}")));
+                    Vec::from_iter((host.clock.now() < supervisor.core.until()).then(|| format!("a service lease for {group}")));
                 // A machine that thaws may run its programs until its supervisor runs. The manual names that limit.
                 if !supervisor.is_frozen && host.frozen_until + Duration::from_millis(2 * LAG_MS) <= Instant::now() {
                     for (name, member) in &supervisor.programs {
@@ -374,7 +374,7 @@ impl Machine for SimMachine {
         let core = Supervisor::new(floor.hosts[self.node].clock.now());
         let process = Process { core, news, programs: BTreeMap::new(), terms: BTreeMap::new(), shim: None, is_frozen: true };
         if floor.hosts[self.node].supervisors.insert(group.clone(), process).is_some() {
-            floor.violation.get_or_insert(format!("n{} has two keepers for {group}", self.node + 1));
+            floor.violation.get_or_insert(format!("n{} has two supervisors for {group}", self.node + 1));
         }
         drop(floor);
         self.connect(group)

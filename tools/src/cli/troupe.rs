@@ -173,7 +173,7 @@ fn call(place: &Place, troupe: Name, id: Option<Vec<u8>>, line: Vec<u8>) -> Outc
     let Some(answer) = services::shell::call_from_member(&nested) else {
         return print_output(place, Order::Call(nested.troupe, call));
     };
-    let reply = answer.context(|| "cannot reach the cell of this member".into())?.map_err(Failure::new)?;
+    let reply = answer.context(|| "cannot reach the pulsar-cell of this member".into())?.map_err(Failure::new)?;
     std::io::stdout().write_all(&[&reply[..], b"\n"].concat()).context(|| "cannot write the reply".into()).map(|()| 0)
 }
 

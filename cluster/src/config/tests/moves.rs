@@ -213,7 +213,7 @@ fn suspect_space_is_zeroed_before_reuse() {
         assert_eq!(config.epoch, epoch.next(), "a duplicate command changes nothing");
     }
     let why = refused(&mut config, Command::FsCreate { name: "more".into(), uuid: [5; 16], copies: 2, blocks: None });
-    assert!(why.contains("still clearing 448 MiB"), "{why}");
+    assert!(why.contains("still zeroing 448 MiB"), "{why}");
     clear_all(&mut config);
     create(&mut config, "more", 2, Some(7 * u64::from(REGION)));
 }

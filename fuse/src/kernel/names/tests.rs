@@ -42,7 +42,7 @@ fn a_check_covers_no_later_revocation() {
     let mut names = filled(now, Arc::default());
     names.revoke(now, HERE);
     let early = names.last();
-    let NameBarrier::Unchecked(event) = names.name_barrier(HERE, early) else { panic!("the gate is shut") };
+    let NameBarrier::Unchecked(event) = names.name_barrier(HERE, early) else { panic!("the barrier is shut") };
     names.revoke(now, HERE);
     names.open(HERE, event, None);
     assert!(matches!(names.name_barrier(HERE, early), NameBarrier::Open), "further changes do not starve a request");
@@ -56,7 +56,7 @@ fn shared_directories_admit_no_names() {
     names.revoke_all();
     names.tell(now, (HERE, b"a"), file(1), SHORT, false);
     names.revoke(now, HERE);
-    assert!(!names.admits(now + SHARED, HERE), "the gate is shut");
+    assert!(!names.admits(now + SHARED, HERE), "the barrier is shut");
     names.open(HERE, names.last(), None);
     assert_eq!([names.admits(now, HERE), names.admits(now + SHARED, HERE), names.admits(now, OTHER)], [false, true, true]);
 }

@@ -309,7 +309,7 @@ impl Names<'_> {
             Waiter::MirrorWrites(_) => ("a write".into(), Level::Bad, FOLLOW_CHAIN),
             Waiter::Call(_, name) => (format!("the call '{name}'"), Level::Bad, self.advice_for_call(stall.on)),
             Waiter::Resync => ("the resync".into(), Level::Warning, CHECK_PATH),
-            Waiter::Zeroing => ("the clearing of vacated space".into(), Level::Warning, FOLLOW_CHAIN),
+            Waiter::Zeroing => ("the zeroing of vacated space".into(), Level::Warning, FOLLOW_CHAIN),
         };
         let (node, seconds) = (node_name(self.config, self.me), stall.idle.as_secs());
         let more = if more > 0 { format!(" (and {more} more)") } else { String::new() };

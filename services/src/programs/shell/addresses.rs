@@ -245,7 +245,7 @@ mod tests {
             let card = choose(&cards, &address.parse().unwrap(), own.parse().unwrap(), || route.map(Into::into));
             card.map_or("none", |card| &card.interface.ifname).to_owned()
         };
-        assert_eq!(chosen("10.0.0.9", "fd00::1", None), "lan", "a leftover of the last keeper does not count");
+        assert_eq!(chosen("10.0.0.9", "fd00::1", None), "lan", "a leftover of the last supervisor does not count");
         assert_eq!([chosen("10.9.9.9", "fd00::1", Some("wan")), chosen("10.9.9.9", "fd00::1", None)], ["wan", "san"]);
         assert_eq!(chosen("10.0.0.255", "fd00::1", None), "none");
         assert_eq!(chosen("10.0.0.9", "127.0.0.1", Some("wan")), "lo");
