@@ -52,6 +52,10 @@ fn check(problems: Vec<String>) {
     assert!(problems.is_empty(), "\n{}", problems.join("\n"));
 }
 
+fn is_test(line: &str) -> bool {
+    line.trim_start().starts_with("#[test]") || line.trim_start().starts_with("#[tokio::test")
+}
+
 #[test]
 fn source_files_are_short() {
     let long = sources().map(|(name, text)| (name, text.lines().count())).filter(|(_, n)| *n > FILE_LINES_MAX);
@@ -71,13 +75,88 @@ fn files_open_with_their_purpose() {
 fn test_names_are_short() {
     let mut problems = Vec::new();
     for (name, text) in sources() {
-        let is_test = |line: &str| line.trim_start().starts_with("#[test]") || line.trim_start().starts_with("#[tokio::test");
         let lines: Vec<&str> = text.lines().collect();
         for at in (0..lines.len()).filter(|at| is_test(lines[*at])) {
             let function = lines[at..].iter().find_map(|line| line.split_once("fn ")?.1.split_once('('));
             let (function, _) = function.expect("a test is a function");
             if function.split('_').count() > TEST_WORDS_MAX {
                 problems.push(format!("{name}:{}: {function} has more than {TEST_WORDS_MAX} words", at + 1));
+            }
+        }
+    }
+    check(problems);
+}
+
+/// A test stands in the module `tests` of the code that it checks: inline, or in `tests.rs` and the files below it. Each further test
+/// program would cost the build a link of its own.
+#[test]
+fn unit_tests_live_in_modules_named_tests() {
+    // The first one mounts, so it needs a process of its own. The others exist only for the fuzzer, and for the manual.
+    const EXEMPT: [&str; 3] = ["fuse/tests/kernel.rs", "/decoders.rs", "tools/src/cli/reference.rs"];
+    let mut problems = Vec::new();
+    for (name, text) in sources().filter(|(name, _)| !name.starts_with("tests/") && !EXEMPT.iter().any(|end| name.ends_with(end)))
+    {
+        let is_in_tests = name.split_once("/src/").is_some_and(|(_, rest)| rest.split(['/', '.']).any(|part| part == "tests"));
+        let before_tests = text.split("mod tests {").next().unwrap_or_default();
+        if !is_in_tests && before_tests.lines().any(is_test) {
+            problems.push(format!("{name}: move its tests into a module `tests` below src"));
+        }
+    }
+    check(problems);
+}
+
+/// The words of a source, in lower case, each with its line. Text in quotes, and in backticks within a comment, may name what users
+/// and older versions know, so it is left out.
+fn words_of(text: &str) -> Vec<(usize, String)> {
+    let (mut words, mut is_in_string) = (Vec::new(), false);
+    // Quotes within a raw string do not end it.
+    for (at, line) in text.lines().enumerate().filter(|(_, line)| !(line.contains("r#\"") && line.contains("\"#"))) {
+        let line = ["\\\\", "\\\"", "'\"'"].iter().fold(line.to_owned(), |line, escape| line.replace(escape, " "));
+        let is_comment = !is_in_string && line.trim_start().starts_with("//");
+        let (mut plain, mut is_quoted, mut last) = (String::new(), is_in_string, ' ');
+        for c in line.chars() {
+            is_quoted ^= c == '"' || is_comment && c == '`';
+            if c.is_ascii_uppercase() && last.is_ascii_lowercase() {
+                plain.push(' ');
+            }
+            plain.push(if c.is_ascii_alphabetic() && !is_quoted { c.to_ascii_lowercase() } else { ' ' });
+            last = c;
+        }
+        is_in_string = is_quoted && !is_comment;
+        words.extend(plain.split_whitespace().map(|word| (at + 1, word.to_owned())));
+    }
+    words
+}
+
+/// ARCHITECTURE.md explains the words that the code uses instead.
+#[test]
+fn sources_use_the_words_of_the_trade() {
+    const REPLACED: [(&str, &str); 14] = [
+        ("barred", "blocked"),
+        ("bequest", "saved locks"),
+        ("council", "voter"),
+        ("door", "quiescer, or listen address"),
+        ("farewell", "saved mount"),
+        ("gate", "name barrier, or commit barrier"),
+        ("keeper", "supervisor, or descriptor keeper"),
+        ("ledger", "mount state, or quota file"),
+        ("lobby", "connection limit"),
+        ("parcel", "mount descriptors"),
+        ("room", "space"),
+        ("seat", "resource group"),
+        ("shelf", "disk, or snapshot directory"),
+        ("wave", "batch"),
+    ];
+    let mut problems = Vec::new();
+    for (name, text) in sources() {
+        for pair in words_of(&text).windows(2) {
+            let ((_, before), (line, word)) = (&pair[0], &pair[1]);
+            let Some((old, new)) = REPLACED.iter().find(|(old, _)| word.strip_suffix('s').unwrap_or(word) == *old) else {
+                continue;
+            };
+            let keeps_descriptors = ["fd", "descriptor"].contains(&before.as_str()) || name.starts_with("daemon/src/mounts/");
+            if *old != "keeper" || !keeps_descriptors {
+                problems.push(format!("{name}:{line}: say {new} instead of {old}"));
             }
         }
     }
