@@ -159,8 +159,10 @@ impl Draft {
                 "{copies} copies with spread={key} need working disks on nodes with {copies} different labels, there are {found}: \
                  label the nodes with 'pulsar node label NODE {key}=VALUE'"
             )),
+            (0, None) => Err("no node that is up has a working disk: add one with 'pulsar disk add'".into()),
             (found, None) => Err(format!(
-                "{copies} copies need working disks on {copies} nodes that are up, there are {found}: add disks with `pulsar disk add`"
+                "{copies} copies need working disks on {copies} nodes that are up, there are {found}: let another machine join \
+                 ('pulsar token'), give a disk to a node without one, or create the file system with --copies {found}"
             )),
         }
     }

@@ -118,6 +118,12 @@ fn growth_and_trims_begin_no_epoch() {
 }
 
 #[test]
+fn one_node_hears_of_one_copy() {
+    let refusal = create(&mut cluster(&[64], Level::OWN), Sizing::Pooled(None), None).unwrap_err();
+    assert!(refusal.contains("join") && refusal.ends_with("--copies 1"), "{refusal}");
+}
+
+#[test]
 fn trims_leave_the_reserve() {
     let mut config = cluster(&[64; 3], Level::OWN);
     create(&mut config, Sizing::Reserved(Some(40 * REGION)), None).unwrap();
