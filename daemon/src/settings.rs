@@ -201,7 +201,9 @@ impl Settings {
             let hint = if is_absent { "; create it with 'pulsar init' (first node) or 'pulsar join TOKEN'" } else { "" };
             Failure::new(format!("cannot read the configuration file {}: {e}{hint}", path.display()))
         })?;
-        toml::from_str(&text).map_err(|e| in_plain_words(&e)).context(|| format!("invalid configuration file {}", path.display()))
+        toml::from_str(&text)
+            .map_err(|e| in_plain_words(&e, &text))
+            .context(|| format!("invalid configuration file {}", path.display()))
     }
 
     /// Writes the file of a new node. Later changes edit its text, which keeps the comments.
@@ -218,9 +220,10 @@ impl Settings {
 }
 
 /// Replaces the names of Rust's types in an error with what the user must write, and offers no setting without effect.
-fn in_plain_words(error: &toml::de::Error) -> String {
-    error
-        .to_string()
+fn in_plain_words(error: &toml::de::Error, text: &str) -> String {
+    let before = error.span().and_then(|span| text.get(..span.start));
+    let line = before.and_then(|before| text.lines().nth(before.matches('\n').count())).unwrap_or_default();
+    format!("{}{}", error.to_string().trim_end(), services::language::pasting_advice(line))
         .replace("`timings`, ", "")
         .replace("expected u32", "expected a whole number such as 1024, without quotes or unit")
         .replace("invalid type: map, expected a sequence", "write this heading with double brackets, such as [[disk]]")
@@ -298,6 +301,8 @@ mod tests {
         let path = dir.path().join("p.toml");
         std::fs::write(&path, "name = \"a\"\nlisten = \"x:1\"\ncash_mib = 3\n").unwrap();
         assert!(Settings::load(&path).is_err_and(|e| e.message.contains("cash_mib") && !e.message.contains("timings")));
+        std::fs::write(&path, "name = \"a\"\nlisten =\u{a0}\"x:1\"\n").unwrap();
+        assert!(Settings::load(&path).is_err_and(|e| e.message.contains("no-break space")));
         for (line, advice) in [
             ("cache_mib = '1G'", "whole number"),
             ("[disk]", "[[disk]]"),

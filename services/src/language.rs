@@ -98,8 +98,8 @@ pub fn read_with(bytes: &[u8], read_file: ReadFile<'_>) -> Result<Vec<Entry>, Li
     })?;
     let top = DeTable::parse(text).map_err(|error| {
         let at = error.span().map_or(0, |span| span.start);
-        let has_curls = text.lines().nth(lines.at(at) - 1).is_some_and(|line| line.contains(['“', '”', '‘', '’']));
-        (lines.at(at), format!("{}{}", error.message(), if has_curls { "; use straight quotes" } else { "" }))
+        let line = text.lines().nth(lines.at(at) - 1).unwrap_or_default();
+        (lines.at(at), format!("{}{}", error.message(), pasting_advice(line)))
     })?;
     let mut sections = Vec::new();
     for (key, value) in top.get_ref() {
@@ -219,6 +219,17 @@ fn set(Entry { name, spec, .. }: &mut Entry, key: &str, value: &DeValue<'_>, rea
         _ => return Err(format!("the key {key:?} is unknown")),
     }
     Ok(())
+}
+
+/// The end of an error about a line of TOML, if the line has a character that a web page or a word processor puts in.
+pub fn pasting_advice(line: &str) -> &'static str {
+    if line.contains(['“', '”', '‘', '’']) {
+        "; use straight quotes"
+    } else if line.contains(|letter: char| letter.is_whitespace() && !letter.is_ascii()) {
+        "; replace the no-break space in this line with a plain one"
+    } else {
+        ""
+    }
 }
 
 fn text(key: &str, value: &DeValue<'_>) -> Result<String, String> {
@@ -379,7 +390,7 @@ mod tests {
     #[test]
     fn mistakes_name_their_line() {
         let deep = format!("\nx = {}", "[".repeat(100_000));
-        let wrong: [(&[u8], usize, &str); 12] = [
+        let wrong: [(&[u8], usize, &str); 13] = [
             (b"[kv.a]\nlisten = '0.0.0.0:1'", 2, "needs a password"),
             (b"[kv.a]\nlisten = 1\nunit = 'a'", 3, "the keys are listen"),
             (b"[kv.a]\nlisten = 1\nmax_memory = 256", 3, "too little"),
@@ -389,6 +400,7 @@ mod tests {
             (b"[service.a]\n\nip = '10.0.0.300'", 3, "no address"),
             (b"\n\n[services.a]", 3, "[service.NAME]"),
             ("[service.a]\nunit = “a”".as_bytes(), 2, "straight quotes"),
+            ("[service.a]\nunit =\u{a0}'a'".as_bytes(), 2, "no-break space"),
             (b"\xff\xfe[\0", 1, "UTF-16"),
             (b"\n# \xe4", 2, "UTF-8"),
             (deep.as_bytes(), 2, ""),
