@@ -43,6 +43,32 @@ pub fn find(config: &Path, settings: &Settings) -> Vec<String> {
             found.push(format!("other users have access to {}; run 'chmod {change}' on it", path.display()));
         }
     }
+    if !settings.allow.is_empty() && crate::volumes::Driver::of(settings).owns_machine {
+        found.extend(automounts(&String::from_utf8_lossy(&std::fs::read("/etc/fstab").unwrap_or_default())));
+    }
     found.extend(hooks::programs(&hooks::directory(config)).refusals);
     found
+}
+
+/// A service runs only where its file system is mounted already, so it never triggers an automount.
+fn automounts(fstab: &str) -> impl Iterator<Item = String> {
+    fstab.lines().filter_map(|line| {
+        let [source, dir, kind, options] = *Vec::from_iter(line.split_whitespace()).first_chunk::<4>()?;
+        let waits = options.split(',').any(|option| option == "x-systemd.automount");
+        (waits && kind.ends_with("pulsarfs") && !source.starts_with('#')).then(|| {
+            format!(
+                "after a boot, no service can use {dir:?} until another program does; remove x-systemd.automount from /etc/fstab"
+            )
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn an_automount_gets_a_warning() {
+        let fstab = "data /a pulsarfs _netdev,x-systemd.automount 0 0\n#data /b pulsarfs x-systemd.automount\n\n\
+                     data /c pulsarfs _netdev\nhost:/ /d nfs x-systemd.automount";
+        assert!(matches!(&Vec::from_iter(super::automounts(fstab))[..], [one] if one.contains("/a")));
+    }
 }
