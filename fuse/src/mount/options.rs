@@ -19,10 +19,17 @@ pub struct MountOptions {
 
 /// An unknown mount option.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("pulsarfs does not know the mount option \"{option}\"; remove it from -o or from /etc/fstab")]
+#[error("pulsarfs does not know the mount option \"{option}\"; remove it from -o or from /etc/fstab{}", self.advice())]
 pub struct UnknownOption {
     /// The option as it was given.
     pub option: String,
+}
+
+impl UnknownOption {
+    /// Other file systems have `subdir=` or `subdir-mount=`.
+    fn advice(&self) -> &str {
+        if self.option.starts_with("subdir") { ", and name the directory in the source, as in data:/app" } else { "" }
+    }
 }
 
 impl Default for MountOptions {
@@ -101,6 +108,8 @@ impl MountOptions {
                 | "nomand"
                 | "iversion"
                 | "noiversion"
+                | "acl"
+                | "user_xattr"
                 | "allow_other"
                 | "default_permissions" => {}
                 other if ["x-", "X-", "comment=", "user=", "uhelper=", "helper="].iter().any(|p| other.starts_with(p)) => {}
@@ -169,6 +178,13 @@ impl MountOptions {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lines_of_other_systems_work_or_advise() {
+        assert_eq!(MountOptions::parse("acl,user_xattr"), MountOptions::parse(""));
+        assert!(MountOptions::parse("subdir=/app").unwrap_err().to_string().ends_with("data:/app"));
+        assert!(MountOptions::parse("noacl").unwrap_err().to_string().ends_with("/etc/fstab"));
+    }
 
     #[test]
     fn errors_name_unknown_mount_options() {

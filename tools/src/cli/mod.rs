@@ -467,7 +467,8 @@ pub fn main_by_name() -> ExitCode {
     match name {
         "pulsard" => run(pulsard, args, EXIT_USAGE, |Linked { place, args }| daemon(&place, &args)),
         "mkfs.pulsarfs" => run(mkfs, args, EXIT_USAGE, |Linked { place, args }| mkfs::run(&place, &args)),
-        "mount.pulsarfs" => run(mount, args, EXIT_USAGE, |Linked { place, args }| mount::run(&place, &args)),
+        mount::FUSE_NAME if mount::is_remount(&args) => mount::remount_without_helper(args.get(1..).unwrap_or_default()),
+        "mount.pulsarfs" | mount::FUSE_NAME => run(mount, args, EXIT_USAGE, |Linked { place, args }| mount::run(&place, &args)),
         "fsck.pulsarfs" => run(fsck, args, exit::USAGE, |Linked { place, args }| fsck::run(&place, &args)),
         _ if umount::NAMES.contains(&name) => umount::run(args.get(1..).unwrap_or_default()),
         _ => run(help::command(), args, EXIT_USAGE, pulsar),

@@ -13,8 +13,11 @@ use linux::mounts::SOURCE_PREFIX;
 use nix::sys::signal::{SigSet, Signal};
 use node::failure::{Context, EXIT_MOUNT, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::answer::Answer;
+use std::ffi::OsString;
 use std::io::ErrorKind;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -54,6 +57,20 @@ const SERVED: Duration = Duration::from_secs(60);
 const STARTED: Duration = Duration::from_secs(300);
 /// How often to ask such a daemon.
 const POLL: Duration = Duration::from_millis(250);
+
+/// mount(8) looks for this helper if fstab lacks a mount of the type `fuse.pulsarfs`. It would else run that of the package `fuse`.
+pub(super) const FUSE_NAME: &str = "mount.fuse.pulsarfs";
+
+pub(super) fn is_remount(args: &[OsString]) -> bool {
+    args.windows(2)
+        .any(|pair| pair[0] == "-o" && fuse::split_options(&pair[1].to_string_lossy()).any(|option| option == "remount"))
+}
+
+/// Lets mount(8) call the kernel itself, as it does for the type `fuseblk.pulsarfs`.
+pub(super) fn remount_without_helper(args: &[OsString]) -> ExitCode {
+    eprintln!("{FUSE_NAME}: cannot run /bin/mount: {}", Command::new("/bin/mount").arg("-i").args(args).exec());
+    ExitCode::from(EXIT_MOUNT)
+}
 
 /// `pulsar mount`. No line of fstab names its mounts, so they always get the prefix.
 pub(super) fn run_as_remote(place: &Place, args: MountArgs) -> Outcome<u8> {

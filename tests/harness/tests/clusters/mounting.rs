@@ -169,6 +169,24 @@ fn system_tools_see_a_remote_mount() {
     assert_eq!(sh(cluster.dir(), "unshare --mount --propagation slave sh -eux script"), "pulsar:dev\nnoexec\n_netdev\nremote\n");
 }
 
+/// A mount in another namespace has the type `fuse.pulsarfs`, for which `mount` would call the helper of the package `fuse`.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_remount_needs_no_fstab() {
+    let cluster = single();
+    let script = format!(
+        r#"export PULSAR_CONFIG=$PWD/state/n1/pulsar.toml
+        mkdir m root; '{}' install --root root >&2; ln -s /bin/false root/usr/sbin/mount.fuse
+        mount -n --bind root/usr/sbin /sbin; mount -n -t tmpfs none /run
+        mount -t pulsarfs -o acl dev m >&2; trap 'umount -i m' EXIT
+        mount -o remount,ro m
+        findmnt -no FSTYPE,OPTIONS --mountpoint "$PWD/m" | cut -d, -f1"#,
+        cluster.program().display()
+    );
+    fs::write(cluster.dir().join("script"), script).expect("a script");
+    assert_eq!(sh(cluster.dir(), "unshare --mount --propagation slave sh -eux script"), "fuse.pulsarfs ro\n");
+}
+
 #[test]
 #[ignore = "needs root and /dev/fuse; alone, because other tests have mounts of that name"]
 fn scripts_find_a_mount_by_name() {
