@@ -2,6 +2,7 @@
 //!
 //! All errors are those of the system calls.
 
+pub mod bind_flags;
 pub mod mounts;
 pub mod procfs;
 pub mod socket;

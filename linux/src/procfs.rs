@@ -1,12 +1,14 @@
 //! Reads the files of threads in `/proc`, as bytes. A program's name need not be UTF-8: the kernel even cuts it inside a character.
 
 use std::io;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsRawFd, FromRawFd, RawFd};
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
 mod ioctl {
-    // include/uapi/linux/nsfs.h: `NS_GET_OWNER_UID`.
+    // include/uapi/linux/nsfs.h: `NS_GET_USERNS` and `NS_GET_OWNER_UID`.
+    nix::ioctl_none_bad!(user_namespace, 0xb701);
     nix::ioctl_read_bad!(owner, 0xb704, u32);
 }
 
@@ -25,6 +27,13 @@ pub fn namespace_owner(thread: u32) -> Option<u32> {
     let (namespace, mut owner) = (std::fs::File::open(format!("/proc/{thread}/ns/user")).ok()?, u32::MAX);
     // SAFETY: the kernel writes one user id there.
     unsafe { ioctl::owner(namespace.as_raw_fd(), &raw mut owner) }.ok().map(|_| owner)
+}
+
+/// Whether a namespace belongs to another user namespace than this process does.
+pub fn has_other_owner(namespace: &std::fs::File) -> io::Result<bool> {
+    // SAFETY: the call takes no argument, and returns a new descriptor that nothing else owns.
+    let owner = unsafe { std::fs::File::from_raw_fd(ioctl::user_namespace(namespace.as_raw_fd())?) };
+    Ok(owner.metadata()?.ino() != std::fs::metadata("/proc/self/ns/user")?.ino())
 }
 
 /// The name of the thread's program.

@@ -1,45 +1,115 @@
-//! Finds the bind mounts that stay dead after a stop, also those in containers. The next daemon replaces only its own mounts.
+//! Finds the bind mounts of the daemon's mounts, also those in containers, and decides which of them can return after a stop.
 //!
-//! Invariant: the search reads only /proc, so no dead or frozen mount delays it.
+//! Invariants:
+//! - The search reads only /proc, so no dead or frozen mount delays it.
+//! - It leaves out the binds of the driver. The driver must kill their containers before it lifts a fence.
+//!
+//! Excludes: their replacement (`rebind`).
 
 use super::record::{Record, file};
+use crate::settings::Settings;
+use crate::volumes::Driver;
 use linux::mounts::{self, Mounted};
 use linux::procfs;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 /// How many digits of a container's id its tools show.
 const ID_DIGITS: usize = 12;
 
-/// Describes each bind mount of the daemon's mounts that the next daemon cannot restore: its place and its user.
-pub fn doomed(state_dir: &Path) -> Vec<String> {
-    let recorded = Record::read(&file(state_dir)).unwrap_or_default().mounts;
-    let here = mounts::all().unwrap_or_default();
-    let is_own = |mount: &&Mounted| recorded.iter().any(|known| known.dir == mount.dir && known.is(mount));
-    let own: Vec<&Mounted> = here.iter().filter(is_own).collect();
-    if own.is_empty() {
-        return Vec::new();
+/// A bind mount, or the copy of a whole mount in another namespace.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Bind {
+    /// A process in its namespace.
+    pub pid: u32,
+    namespace: PathBuf,
+    /// The directory on which that process sees it.
+    pub dir: OsString,
+    /// The path that it shows, from the root of the file system.
+    pub source: OsString,
+    pub flags: Vec<String>,
+    /// Whether later mounts below its source appear in it.
+    pub receives_mounts: bool,
+    /// Why a new bind would show other files or owners.
+    pub obstacle: Option<String>,
+    /// Whether the kernel passes the new mount on to its place. Services with a private /tmp have such copies.
+    follows: bool,
+}
+
+impl Bind {
+    /// Whether its process is still in its namespace.
+    pub(super) fn has_user(&self) -> bool {
+        procfs::link(self.pid, "ns/mnt").is_some_and(|now| now == self.namespace)
     }
-    let is_bind = |mount: &&Mounted| own.iter().any(|own| own.device == mount.device);
-    // The new mount spreads to the copies of the mount on which it lies. Services with a private /tmp have such copies.
-    let follows = |mount: &Mounted, all: &[Mounted]| {
-        let same = own.iter().filter(|own| (&own.device, &own.root) == (&mount.device, &mount.root));
-        same.filter_map(|own| place(own, &here)).any(|(source, at)| {
-            place(mount, all).is_some_and(|(parent, there)| {
-                there == at && source.shared.is_some() && [parent.shared, parent.master].contains(&source.shared)
-            })
-        })
-    };
-    let lost = |all: &[Mounted], user: &str| -> BTreeSet<String> {
-        let lost = all.iter().filter(is_bind).filter(|mount| !own.contains(mount) && !follows(mount, all));
-        // The quotes keep control characters in a name from the terminal.
-        lost.map(|mount| format!("{:?} {user}", mount.dir)).collect()
-    };
-    let mut found = Vec::from_iter(lost(&here, "on this machine"));
-    for pid in other_namespaces() {
-        found.extend(lost(&mounts::of(pid).unwrap_or_default(), &user(pid)));
+
+    /// Its place and its user. The quotes keep control characters in a name from the terminal.
+    pub(super) fn describe(&self) -> String {
+        let is_here = procfs::link(std::process::id(), "ns/mnt").is_some_and(|own| own == self.namespace);
+        format!("{:?} {}", Path::new(&self.dir), if is_here { "on this machine".into() } else { user(self.pid) })
+    }
+}
+
+/// The binds of a mount of this namespace. Those in this namespace come first. `nested` is the result of [`nested`] at the stop.
+pub(super) fn of(own: &Mounted, nested: &BTreeSet<u32>, driver: &Driver) -> Vec<Bind> {
+    let (here, is_drivers, mut found) = (mounts::all().unwrap_or_default(), driver.tells_own_binds(), Vec::new());
+    let own_place = place(own, &here).filter(|(parent, _)| parent.shared.is_some());
+    for (pid, namespace, all) in namespaces() {
+        for mount in all.iter().filter(|mount| mount.device == own.device && mount.ids != own.ids) {
+            if is_drivers(mount, pid == std::process::id()) {
+                continue;
+            }
+            let inner = Vec::from_iter(all.iter().filter(|inner| inner.ids.1 == mount.ids.0 && inner.ids != mount.ids));
+            let is_covered = inner.iter().any(|inner| inner.dir == mount.dir);
+            let Some(source) = mount.root.strip_prefix(&own.root).ok().filter(|_| !is_covered) else { continue };
+            let obstacle = if !inner.is_empty() || nested.contains(&mount.ids.0) {
+                Some("it has mounts inside")
+            } else {
+                mount.has("idmapped").then_some("it maps the ids of users")
+            };
+            let follows = own_place.as_ref().zip(place(mount, &all)).is_some_and(|((origin, at), (parent, there))| {
+                mount.root == own.root && there == *at && [parent.shared, parent.master].contains(&origin.shared)
+            });
+            found.push(Bind {
+                pid,
+                namespace: namespace.clone(),
+                dir: mount.dir.clone().into(),
+                source: source.into(),
+                flags: mount.flags.clone(),
+                receives_mounts: own.shared.is_some() && [mount.shared, mount.master].contains(&own.shared),
+                obstacle: obstacle.map(String::from),
+                follows,
+            });
+        }
     }
     found
+}
+
+/// The ids of all mounts of Pulsar that have mounts inside, or that had some at an `earlier` stop.
+///
+/// The kernel drops an inner mount when it fails to look its name up. A later search would then take its place for a plain directory.
+pub(super) fn nested(earlier: &BTreeSet<u32>) -> BTreeSet<u32> {
+    let mut found = BTreeSet::new();
+    for (_, _, all) in namespaces() {
+        let has_inner = |mount: &Mounted| all.iter().any(|inner| inner.ids.1 == mount.ids.0 && inner.dir != mount.dir);
+        let nested = all.iter().filter(|mount| mount.is_pulsar() && (earlier.contains(&mount.ids.0) || has_inner(mount)));
+        found.extend(nested.map(|mount| mount.ids.0));
+    }
+    found
+}
+
+/// Describes each bind mount that the next daemon cannot restore. It restores none if the user `unmounts`.
+pub fn doomed(settings: &Settings, unmounts: bool) -> Vec<String> {
+    let Record { mounts: recorded, nested, .. } = Record::read(&file(&settings.state_dir)).unwrap_or_default();
+    let mut own = mounts::all().unwrap_or_default();
+    own.retain(|mount| recorded.iter().any(|known| known.dir == mount.dir && known.is(mount)));
+    let binds = own.iter().flat_map(|own| of(own, &nested, &Driver::of(settings))).filter(|bind| !bind.follows);
+    let describe = |bind: Bind| match &bind.obstacle {
+        _ if unmounts => Some(bind.describe()),
+        obstacle => obstacle.as_ref().map(|why| format!("{}: {why}", bind.describe())),
+    };
+    binds.filter_map(describe).collect()
 }
 
 /// The mount on which a mount lies, and the directory in that file system.
@@ -48,12 +118,15 @@ fn place<'a>(mount: &Mounted, all: &'a [Mounted]) -> Option<(&'a Mounted, PathBu
     Some((parent, parent.root.join(mount.dir.strip_prefix(&parent.dir).ok()?)))
 }
 
-/// The process with the lowest id in each mount namespace but ours.
-fn other_namespaces() -> BTreeSet<u32> {
-    let mut processes = BTreeSet::from_iter(procfs::processes().into_iter().flatten());
-    let mut seen = BTreeSet::from_iter(std::fs::read_link("/proc/thread-self/ns/mnt"));
-    processes.retain(|pid| procfs::link(*pid, "ns/mnt").is_some_and(|namespace| seen.insert(namespace)));
-    processes
+/// Each mount namespace with a process and its mounts. Ours comes first. Of the others, it takes the process with the lowest id.
+fn namespaces() -> impl Iterator<Item = (u32, PathBuf, Vec<Mounted>)> {
+    let (processes, mut seen) = (BTreeSet::from_iter(procfs::processes().into_iter().flatten()), BTreeSet::new());
+    [std::process::id()].into_iter().chain(processes).filter_map(move |pid| {
+        let namespace = procfs::link(pid, "ns/mnt").filter(|namespace| !seen.contains(namespace))?;
+        let all = mounts::of(pid).ok()?;
+        seen.insert(namespace.clone());
+        Some((pid, namespace, all))
+    })
 }
 
 fn user(pid: u32) -> String {

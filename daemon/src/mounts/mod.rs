@@ -15,6 +15,7 @@ pub mod fd_keeper;
 mod holds;
 mod inner;
 pub mod loss_notes;
+pub mod rebind;
 mod record;
 pub mod restart;
 mod restore;
@@ -33,6 +34,7 @@ pub use record::{are_left, take_away};
 pub use source::Source;
 
 use crate::settings::{LOCKS_PER_USER, Settings};
+use crate::volumes::Driver;
 use cluster::{FsId, VecMap};
 use fd_keeper::FdKeepers;
 use fuse::Server;
@@ -42,7 +44,7 @@ use node::report::status::MountInfo;
 use parking_lot::Mutex;
 use record::Remembered;
 use serve::Served;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -52,6 +54,7 @@ pub struct Mounts {
     pub(super) fd_keepers: FdKeepers,
     locks_per_user: usize,
     supervisors: services::shell::Supervisors,
+    driver: Driver,
     file: PathBuf,
     /// Held while the daemon writes `file`.
     writing: Mutex<()>,
@@ -68,6 +71,8 @@ struct State {
     live: BTreeMap<u64, (Remembered, Arc<Served>)>,
     /// Mounts that the daemon has yet to restore.
     missing: Vec<Remembered>,
+    /// The mounts that had mounts inside at the last stop (`binds::nested`).
+    nested: BTreeSet<u32>,
     has_resumed: tokio::sync::watch::Sender<bool>,
     /// Whether the daemon has tried to take over or replace each mount of its predecessor.
     has_restored: bool,
@@ -88,6 +93,7 @@ impl Mounts {
             fd_keepers,
             locks_per_user: settings.locks_per_user.map_or(LOCKS_PER_USER, u32::from) as usize,
             supervisors: services::shell::Supervisors::beside(&settings.control),
+            driver: Driver::of(settings),
             file: record::file(&settings.state_dir),
             writing: Mutex::new(()),
             state: Mutex::default(),

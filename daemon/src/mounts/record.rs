@@ -66,6 +66,9 @@ pub(crate) struct Record {
     /// Whether the daemon leaves its mounts in place on exit. Older daemons did not, so the next daemon recreates their mounts.
     #[serde(default)]
     pub(super) stay: bool,
+    /// The mounts that had mounts inside at the last stop (`binds::nested`).
+    #[serde(default)]
+    pub(super) nested: BTreeSet<u32>,
 }
 
 impl Record {
@@ -115,7 +118,12 @@ impl Mounts {
         let record = {
             let state = self.state.lock();
             let served = state.live.values().map(|(mounted, _)| mounted);
-            Record { boot: boot_id(), mounts: served.chain(&state.missing).cloned().collect(), stay: true }
+            Record {
+                boot: boot_id(),
+                mounts: served.chain(&state.missing).cloned().collect(),
+                stay: true,
+                nested: state.nested.clone(),
+            }
         };
         let text = serde_json::to_vec_pretty(&record).unwrap_or_default();
         if let Err(e) = write_atomically(&self.file, &text, 0o600) {

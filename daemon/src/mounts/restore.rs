@@ -7,7 +7,7 @@
 use super::fd_keeper::FdKeeper;
 use super::restart::Handed;
 use super::serve::Session;
-use super::{Held, Mounts, Record, Remembered, attacher, inner, table, utab};
+use super::{Held, Mounts, Record, Remembered, attacher, binds, inner, table, utab};
 use cluster::{BoxFuture, Layer};
 use fs::ops::Opens;
 use fuse::Begun;
@@ -58,6 +58,7 @@ impl Mounts {
     ) {
         let record = Record::read(&self.file).unwrap_or_default();
         self.state.lock().missing = record.mounts;
+        self.state.lock().nested = record.nested;
         for mount in handed {
             let (dir, opens) = (mount.mounted.dir.clone(), opens.remove(mount.mounted.source().fs));
             let fd_keeper = mount.session.fd_keeper.as_ref().map(FdKeeper::process);
@@ -146,6 +147,10 @@ impl Mounts {
         }
         self.remember();
         let inner = table::inner(&mounted.dir)?;
+        // Once the dead mount is gone, another file system can get its device number.
+        let nested = self.state.lock().nested.clone();
+        let binds =
+            dead.as_ref().map(|dead| (dead.device, tokio::task::block_in_place(|| binds::of(dead, &nested, &self.driver))));
         let read_only = self.anchor(&mounted.dir).was_started().then(|| "ro".to_owned());
         let mut at_first = table::MountOptions::parse(&Vec::from_iter(options.kept.iter().cloned().chain(read_only)), true)?;
         at_first.parsed.is_read_only_at_first = !options.parsed.is_read_only();
@@ -165,6 +170,10 @@ impl Mounts {
         if let Err(e) = tokio::task::block_in_place(|| utab::note(&mounted.dir, &options.kept)) {
             tracing::warn!("cannot note the option _netdev of {}: {e}", mounted.dir.display());
         }
-        self.restore_inner(&mounted.dir, &options, inner).await
+        self.restore_inner(&mounted.dir, &options, inner).await?;
+        if let Some((dead, binds)) = binds {
+            self.rebind(&mounted, dead, binds).await;
+        }
+        Ok(())
     }
 }

@@ -1,6 +1,6 @@
 //! Stops serving the mounts, and leaves them in place.
 
-use super::{Mounts, Remembered, Served, table};
+use super::{Mounts, Remembered, Served, binds, table};
 use fuse::Unmount;
 use node::Node;
 use std::path::Path;
@@ -21,6 +21,12 @@ impl Mounts {
             state.stopping = true;
             state.live.values().cloned().collect()
         };
+        let earlier = self.state.lock().nested.clone();
+        let nested = binds::nested(&earlier);
+        if nested != earlier {
+            self.state.lock().nested = nested;
+            self.remember();
+        }
         self.keep_inner(live.iter().map(|(mounted, _)| &*mounted.dir).collect()).await;
         let mut ending = tokio::task::JoinSet::new();
         for (mounted, handle) in live {

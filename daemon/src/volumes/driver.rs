@@ -6,9 +6,13 @@
 
 use crate::process::Process;
 use crate::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings};
+use linux::Device;
+use linux::mounts::Mounted;
 use nix::sys::signal::Signal;
 use node::failure::{Context, Outcome, bail};
+use serde::Deserialize;
 use services::shell::systemctl;
+use std::io::ErrorKind;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -30,6 +34,20 @@ pub struct Driver {
     /// Whether the node is the machine's own one, and not part of a local cluster.
     pub owns_machine: bool,
     log: PathBuf,
+}
+
+/// A part of the driver's record of a bind.
+#[derive(Deserialize)]
+struct BindRecord {
+    client: String,
+    bind: BindTarget,
+    device: (u32, u32),
+    root: PathBuf,
+}
+
+#[derive(Deserialize)]
+struct BindTarget {
+    target: PathBuf,
 }
 
 impl Driver {
@@ -57,6 +75,29 @@ impl Driver {
     /// Whether the node has binds that the driver mends after a stop.
     pub fn has_binds(&self) -> bool {
         std::fs::read_dir(self.run_dir.join("binds")).is_ok_and(|mut records| records.next().is_some())
+    }
+
+    /// Returns a function that tells whether the driver mends a mount, which may lie in the daemon's namespace. The driver mends all
+    /// that shows a container's volume, and the mounts of `FS:/PATH` themselves.
+    pub(crate) fn tells_own_binds(&self) -> impl Fn(&Mounted, bool) -> bool + use<> {
+        let read = || {
+            let mut records = Vec::<BindRecord>::new();
+            for entry in std::fs::read_dir(self.run_dir.join("binds"))? {
+                match std::fs::read(entry?.path()) {
+                    Err(e) if e.kind() == ErrorKind::NotFound => {}
+                    bytes => records.extend(serde_json::from_slice::<BindRecord>(&bytes?).ok()),
+                }
+            }
+            std::io::Result::Ok(records)
+        };
+        let records = read();
+        move |mount, is_here| match &records {
+            Ok(records) => records.iter().any(|BindRecord { client, bind, device, root }| {
+                let shows = mount.device == Device(device.0, device.1) && mount.root.starts_with(root);
+                shows && (client != "mount" || is_here && mount.dir == bind.target)
+            }),
+            Err(e) => e.kind() != ErrorKind::NotFound,
+        }
     }
 
     /// Kills it. It keeps nothing in its memory that its successor needs.

@@ -287,15 +287,12 @@ pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
     if !unmount && mounts::are_left(&settings.state_dir) {
         say!("its mounts remain, and return errors until it runs again; 'pulsar stop --unmount' removes them");
     }
-    let binds = mounts::binds::doomed(&settings.state_dir);
+    let binds = mounts::binds::doomed(&settings, unmount);
     if !binds.is_empty() {
         eprintln!(
             "warning: these bind mounts still return errors after the next start; restart their containers then, or bind again:"
         );
         binds.iter().for_each(|bind| eprintln!("  {bind}"));
-        if daemon::volumes::Driver::of(&settings).has_binds() {
-            eprintln!("Pulsar does that by itself for volumes, and for mounts of FS:/PATH");
-        }
     }
     if unmount {
         mounts::take_away(&settings.state_dir)?.iter().for_each(|dir| say!("{} is unmounted", dir.display()));

@@ -48,7 +48,7 @@ use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use cluster::NewDisk;
 use daemon::control::Request;
 use daemon::control::client::{Client, QUICK};
-use daemon::mounts::{anchor, attacher, fd_keeper};
+use daemon::mounts::{anchor, attacher, fd_keeper, rebind};
 use daemon::settings::{CONFIG_FILE, CONTROL_SOCKET, Settings};
 use leave::How;
 use node::failure::{EXIT_USAGE, Failure, Outcome, bail};
@@ -459,6 +459,7 @@ pub fn main_by_name() -> ExitCode {
     match args.first().and_then(|own| own.to_str()) {
         Some(fd_keeper::NAME) => return exit_of(fd_keeper::NAME, fd_keeper::main()),
         Some(attacher::NAME) => return exit_of(attacher::NAME, attacher::main()),
+        Some(rebind::NAME) => return exit_of(rebind::NAME, rebind::main()),
         Some(anchor::NAME) => return exit_of(anchor::NAME, anchor::main()),
         Some(daemon::transfer::RECEIVER) => return run(help::command(), args, EXIT_USAGE, pulsar),
         _ => {}

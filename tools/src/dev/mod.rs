@@ -298,7 +298,20 @@ impl Dev {
                     bail!("n{node} did not restore the mount on {}; see its events", dir.display());
                 }
             }
+            self.wait_for_binds(*node)?;
             say!("n{node} mounted at {}", dir.display());
+        }
+        Ok(())
+    }
+
+    /// The daemon restores the bind mounts just after their mount. Another file system may delay its report forever.
+    fn wait_for_binds(&self, node: usize) -> Outcome<()> {
+        let (client, request) = (Client::of(&self.settings(node)?), || Request::Broken { follow: false });
+        for _ in 0..200 {
+            if !matches!(client.try_call(request(), QUICK), Ok(Answer::Broken(state)) if state.is_restoring) {
+                break;
+            }
+            std::thread::sleep(Duration::from_millis(50));
         }
         Ok(())
     }

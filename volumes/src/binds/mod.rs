@@ -15,8 +15,8 @@ pub(crate) use records::{BindLock, Client, Record};
 use crate::dir::if_there;
 use crate::store::Opened;
 use crate::{Access, Context, Error, Handle, Kind, Result, Volumes};
+use linux::bind_flags::Flags;
 use linux::mounts::Mounted;
-use mounts::Flags;
 use serde::{Deserialize, Serialize};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
@@ -52,7 +52,7 @@ impl Bind {
     }
 
     fn flags(&self) -> Result<Flags> {
-        Flags::parse(&self.options, self.is_read_only || self.handle.snapshot().is_some())
+        mounts::flags(&self.options, self.is_read_only || self.handle.snapshot().is_some())
     }
 }
 
@@ -222,7 +222,7 @@ impl Volumes {
         let Some(mut record) = self.record(&user)?.filter(is_mounted) else { return Ok(false) };
         record.bind.options = options;
         self.refuse_bypass(&record.bind)?;
-        record.bind.flags()?.change(&target).context(|| format!("cannot remount {target:?}"))?;
+        mounts::change(&target, record.bind.flags()?).context(|| format!("cannot remount {target:?}"))?;
         self.note(&record).map(|()| true)
     }
 }

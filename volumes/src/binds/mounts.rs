@@ -6,76 +6,32 @@
 
 use crate::dir::Dir;
 use crate::{Error, Kind, Result};
+use linux::bind_flags::{self, Flags};
 use linux::mounts::{self, Mounted};
 use nix::libc;
 use rustix::fs::CWD;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, UnmountFlags, move_mount, open_tree, unmount};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::path::Path;
-
-const READ_ONLY: u64 = libc::MOUNT_ATTR_RDONLY;
-const ATIME: u64 = libc::MOUNT_ATTR__ATIME;
-/// Each option, the attributes that it decides, and those of them that it sets.
-const OPTIONS: [(&str, u64, u64); 16] = [
-    ("ro", READ_ONLY, READ_ONLY),
-    ("rw", READ_ONLY, 0),
-    ("nosuid", libc::MOUNT_ATTR_NOSUID, libc::MOUNT_ATTR_NOSUID),
-    ("suid", libc::MOUNT_ATTR_NOSUID, 0),
-    ("nodev", libc::MOUNT_ATTR_NODEV, libc::MOUNT_ATTR_NODEV),
-    ("dev", libc::MOUNT_ATTR_NODEV, 0),
-    ("noexec", libc::MOUNT_ATTR_NOEXEC, libc::MOUNT_ATTR_NOEXEC),
-    ("exec", libc::MOUNT_ATTR_NOEXEC, 0),
-    ("nodiratime", libc::MOUNT_ATTR_NODIRATIME, libc::MOUNT_ATTR_NODIRATIME),
-    ("diratime", libc::MOUNT_ATTR_NODIRATIME, 0),
-    ("nosymfollow", libc::MOUNT_ATTR_NOSYMFOLLOW, libc::MOUNT_ATTR_NOSYMFOLLOW),
-    ("symfollow", libc::MOUNT_ATTR_NOSYMFOLLOW, 0),
-    ("noatime", ATIME, libc::MOUNT_ATTR_NOATIME),
-    ("strictatime", ATIME, libc::MOUNT_ATTR_STRICTATIME),
-    ("relatime", ATIME, 0),
-    ("atime", ATIME, 0),
-];
 
 /// Whether a bind can have this mount option.
 pub fn is_bind_option(option: &str) -> bool {
-    OPTIONS.iter().any(|(name, ..)| *name == option)
+    bind_flags::options().contains(&option)
 }
 
-/// The attributes of a bind. It inherits none from the mount that it copies.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Flags(u64);
-
-impl Flags {
-    pub(super) fn parse(options: &[String], is_read_only: bool) -> Result<Flags> {
-        let mut flags = 0;
-        for option in options.iter().flat_map(|list| list.split(',')) {
-            let Some((_, decided, set)) = OPTIONS.iter().find(|(name, ..)| *name == option) else {
-                let (shown, known) = (String::from_iter(option.chars().take(100)), OPTIONS.map(|(name, ..)| name).join(", "));
-                return Err(Error::new(Kind::Invalid, format!("a volume has no mount option {shown:?}; it has {known}")));
-            };
-            flags = flags & !decided | set;
-        }
-        Ok(Flags(if is_read_only { flags | READ_ONLY } else { flags }))
+pub(super) fn flags(options: &[String], is_read_only: bool) -> Result<Flags> {
+    let options = options.iter().flat_map(|list| list.split(','));
+    if let Some(option) = options.clone().find(|option| !is_bind_option(option)) {
+        let (shown, known) = (String::from_iter(option.chars().take(100)), bind_flags::options().join(", "));
+        return Err(Error::new(Kind::Invalid, format!("a volume has no mount option {shown:?}; it has {known}")));
     }
+    Ok(Flags::among(options.chain(is_read_only.then_some("ro"))))
+}
 
-    pub(super) fn is_read_only(self) -> bool {
-        self.0 & READ_ONLY != 0
-    }
-
-    fn apply(self, mount: &OwnedFd, propagation: u64) -> io::Result<()> {
-        let all = OPTIONS.iter().fold(0, |all, (_, decided, _)| all | decided);
-        let change = libc::mount_attr { attr_set: self.0, attr_clr: all, propagation, userns_fd: 0 };
-        let (fd, size) = (mount.as_raw_fd(), size_of_val(&change));
-        // SAFETY: the kernel only reads the empty path and `size` bytes of `change`, which outlive the call.
-        let result =
-            unsafe { libc::syscall(libc::SYS_mount_setattr, fd, c"".as_ptr(), libc::AT_EMPTY_PATH, &raw const change, size) };
-        if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
-    }
-
-    /// Changes the bind on a directory, and no other mount of its file system.
-    pub(super) fn change(self, target: &Path) -> io::Result<()> {
-        self.apply(&open_tree(CWD, target, OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_SYMLINK_NOFOLLOW)?, 0)
-    }
+/// Changes the bind on a directory, and no other mount of its file system.
+pub(super) fn change(target: &Path, flags: Flags) -> io::Result<()> {
+    flags.apply(&open_tree(CWD, target, OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_SYMLINK_NOFOLLOW)?, 0)
 }
 
 /// The mounts of Pulsar on a directory.

@@ -3,6 +3,7 @@
 //! Invariants:
 //! - A record exists before its tenancy, and until its bind is gone.
 //! - A record of an earlier boot counts as absent.
+//! - The daemon reads `client`, `device`, `root` and the target too, and leaves these binds to the driver.
 
 use super::Bind;
 use crate::dir::if_there;

@@ -1,4 +1,4 @@
-//! Programs in user namespaces, as in rootless containers.
+//! Programs in user and mount namespaces, as in containers.
 
 use harness::cluster::{Options, RealCluster, sh};
 
@@ -46,4 +46,11 @@ assert call(429, tree, b'', -100, b'state/mapped', 4) == 0";
         cluster.program().display()
     );
     assert_eq!(sh(cluster.dir(), &format!("{BOX}\n{line}")), "5\n0:8 2775\n5:8 600\n1000:1001 654\n");
+}
+
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn binds_return_after_a_stop() {
+    let cluster = RealCluster::up(&Options::default());
+    sh(cluster.dir(), &format!("PULSAR='{}'\n{}", cluster.program().display(), include_str!("binds.sh")));
 }

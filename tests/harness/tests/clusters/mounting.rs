@@ -245,7 +245,7 @@ fn mount_all_stacks_no_bind_mount() {
     }
 }
 
-/// A namespace that receives the new mount by itself is no reason for a warning.
+/// A namespace that receives the new mount by itself is no reason for a warning, nor is a bind that the next daemon replaces.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn stop_names_the_containers_that_suffer() {
@@ -253,10 +253,10 @@ fn stop_names_the_containers_that_suffer() {
     let _tree = Tree(cluster.dir().join("shared"));
     let script = format!(
         r#"on() {{ '{}' --config state/n1/pulsar.toml "$@"; }}
-        box=$(printf 'box\033[2J'); mkdir shared "$box" n1/volume; umount n1
+        box=$(printf 'box\033[2J'); mkdir shared "$box" plain n1/volume n1/volume/inner; umount n1
         mount -t tmpfs none shared; mount --make-shared shared; mkdir shared/m; on mount dev shared/m >&2
         unshare -m --propagation slave sh -c 'mount --make-rprivate shared; mount --bind shared/m/volume "$0"
-            umount -i shared/m; touch 1; exec sleep 60' "$box" >&2 & container=$!
+            mount --bind shared/m/volume plain; mount -t tmpfs none "$0/inner"; umount -i shared/m; touch 1; exec sleep 60' "$box" >&2 & container=$!
         unshare -m --propagation slave sh -c 'touch 2; exec sleep 60' >&2 & service=$!
         trap 'kill $container $service' EXIT
         until [ -e 1 ] && [ -e 2 ]; do sleep 0.05; done
@@ -267,10 +267,13 @@ fn stop_names_the_containers_that_suffer() {
     );
     let said = sh(cluster.dir(), &script);
     let named: Vec<&str> = said.lines().filter(|line| line.starts_with("  ")).collect();
-    assert!(matches!(named[..], [one] if one.contains(r"box\u{1b}[2J") && one.ends_with("(the container)")), "{said}");
+    assert!(
+        matches!(named[..], [one] if one.contains(r"box\u{1b}[2J") && one.contains("(the container): it has mounts")),
+        "{said}"
+    );
 }
 
-/// The new mount is read-only until its inner mounts are back. Its copies must not stay so.
+/// The new mount is read-only until its inner mounts are back. Its copies must not stay so, unless they were before.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn followers_can_write_after_a_start() {
@@ -282,11 +285,14 @@ fn followers_can_write_after_a_start() {
         mount -t tmpfs none shared; mount --make-shared shared; mkdir shared/m; on mount dev shared/m
         mount -t tmpfs none shared/m/inner
         unshare -m --propagation slave sh -c 'touch ready; exec sleep 60' >&2 & service=$!
-        trap 'kill $service' EXIT
-        until [ -e ready ]; do sleep 0.05; done
+        unshare -m --propagation slave sh -c 'mount -i -o remount,bind,ro shared/m; touch reads; exec sleep 60' >&2 & reader=$!
+        trap 'kill $service $reader' EXIT
+        until [ -e ready ] && [ -e reads ]; do sleep 0.05; done
         on stop; on start
         until touch shared/m/file; do sleep 0.05; done
-        nsenter -m -t $service rm "$PWD/shared/m/file""#,
+        nsenter -m -t $service rm "$PWD/shared/m/file"
+        while nsenter -m -t $reader touch "$PWD/shared/m/file"; do sleep 0.05; done
+        nsenter -m -t $reader test -d "$PWD/shared/m/inner""#,
         cluster.program().display()
     );
     sh(cluster.dir(), &script);

@@ -68,6 +68,11 @@ fn the_plugin_gives_one_node_the_volume() {
     let mut container = container.spawn().expect("a namespace");
     container.stdout.take().expect("a pipe").read_exact(&mut [0]).expect("a bind");
     assert!(call(2, "Unmount").is_ok() && call(1, "Mount").is_err() && call(2, "Mount").is_ok());
+
+    // Only the driver may give a container its volume back, because it must kill the container before it lifts a fence.
+    cluster.stop(&[2]);
+    cluster.start(&[2]);
+    sh(&data, &format!("cat kept; ! nsenter -m -t {} cat /tmp/kept", container.id()));
     container.wait().expect("the end of its input ends it");
 
     // The driver outlives its daemon, and releases the tenancy when that is back.
