@@ -43,6 +43,12 @@ fn version_in(release: &str) -> Option<(u32, u32)> {
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
+/// The size of the kernel's pages. On arm64 it can be 16 or 64 KiB.
+pub fn page_bytes() -> u64 {
+    let bytes = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE).ok().flatten();
+    bytes.expect("the kernel tells each process its page size") as u64
+}
+
 /// A line of text that changes with each boot.
 pub fn boot_id() -> String {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()

@@ -38,6 +38,8 @@ pub(crate) struct Twins {
     events: AtomicU64,
     /// Whether any page was ever kept. This lets most replies skip the lock.
     used: AtomicBool,
+    /// The size of the kernel's own pages. A larger one has a twin for each of its blocks.
+    kernel_page: u64,
 }
 
 /// When a request began: the number of the last event before it.
@@ -82,7 +84,12 @@ impl Twins {
 
     fn with_space(max: usize) -> Self {
         let pages = Pages { pages: LruCache::unbounded(), of: HashMap::new(), max };
-        Twins { pages: Mutex::new(pages), events: AtomicU64::new(0), used: AtomicBool::new(false) }
+        Twins {
+            pages: Mutex::new(pages),
+            events: AtomicU64::new(0),
+            used: AtomicBool::new(false),
+            kernel_page: linux::page_bytes(),
+        }
     }
 
     /// All twins by inode and page, the oldest first. Their write-backs must be durable.
@@ -203,9 +210,12 @@ impl Twins {
         let Pages { pages, of, .. } = &mut *self.pages.lock();
         let Some(file) = of.get_mut(&ino).filter(|file| file.version <= sent.version) else { return };
         file.version = sent.version;
-        if let Some(Page { twin, truncated_by, .. }) = pages.peek_mut(&(ino, sent.size / PAGE)) {
-            twin.truncated_at = twin.truncated_at.min((sent.size % PAGE) as usize);
-            *truncated_by = self.next_event();
+        let zeroed_until = (sent.size + 1).next_multiple_of(self.kernel_page);
+        for page in sent.size / PAGE..zeroed_until / PAGE {
+            if let Some(Page { twin, truncated_by, .. }) = pages.peek_mut(&(ino, page)) {
+                twin.truncated_at = twin.truncated_at.min(sent.size.saturating_sub(page * PAGE) as usize);
+                *truncated_by = self.next_event();
+            }
         }
     }
 
@@ -342,9 +352,19 @@ mod tests {
     }
 
     #[test]
+    fn truncations_reach_a_large_pages_end() {
+        let twins = Twins { kernel_page: 4 * PAGE, ..Twins::new() };
+        read(&twins, 7, 0, 5 * PAGE, 1, &[1; 5 * BLOCK_SIZE]);
+        twins.share(Some(7));
+        twins.truncate(7, Data { version: 2, size: PAGE + 9 });
+        let truncations = twins.of(7, 0, 5 * PAGE).into_iter().flatten().map(|twin| twin.truncated_at);
+        assert_eq!(Vec::from_iter(truncations), [BLOCK_SIZE, 9, 0, 0, BLOCK_SIZE]);
+    }
+
+    #[test]
     fn remote_truncations_shorten_the_last_page() {
         const WHOLE: usize = BLOCK_SIZE;
-        let twins = Twins::new();
+        let twins = Twins { kernel_page: PAGE, ..Twins::new() };
         let truncations = || twins.of(7, 0, 2 * PAGE).into_iter().flatten().map(|twin| twin.truncated_at).collect::<Vec<_>>();
         let truncated_at = |version, size| {
             twins.truncate(7, Data { version, size });

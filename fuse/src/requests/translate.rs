@@ -200,8 +200,7 @@ pub(crate) fn is_file(attributes: &Attributes) -> bool {
 /// pages that it considers copied, including any stores next to the copied bytes. So it copies only whole blocks that fill
 /// whole pages.
 pub(crate) fn whole_blocks(offset: u64, length: u64) -> u64 {
-    let page = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE).ok().flatten();
-    page.map_or(0, |page| whole_pages(offset, length, page as u64))
+    whole_pages(offset, length, linux::page_bytes())
 }
 
 fn whole_pages(offset: u64, length: u64, page: u64) -> u64 {
