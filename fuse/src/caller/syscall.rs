@@ -28,14 +28,14 @@ enum Place {
     Running,
     /// A kernel thread.
     Kernel,
-    /// In the call with this number, with this second argument.
-    Call(i64, u64),
+    /// In the call with this number. `is_low`: its stack and its code lie below 4 GiB, as those of each 32-bit process do.
+    Call { number: i64, second_argument: u64, is_low: bool },
     /// The thread is not in a system call.
     Nowhere,
 }
 
-/// Numbers of calls on 32-bit x86 and ARM, for such processes under a 64-bit kernel. The 64-bit calls with the same numbers do
-/// not lock anything.
+/// Numbers of calls on 32-bit x86 and ARM, for such processes under a 64-bit kernel. They mean other calls in a 64-bit process: on
+/// arm64, the 4 of `write` is `io_getevents`.
 const FCNTL_32: [i64; 2] = [55, 221];
 /// How many times the daemon checks whether a thread sleeps, once a millisecond. `SURELY`: it can only be waiting for this reply.
 /// `PERHAPS`: the request may be asynchronous, and the thread may continue without a reply. `SHORTLY`: the reply should not be
@@ -49,9 +49,11 @@ const X32: i64 = 0x4000_0000;
 /// The numbers of `write`, `writev`, `pwrite64`, `sendfile`, `sendfile64`, `splice`, `pwritev`, `pwritev2` and `copy_file_range`
 /// for 32-bit processes.
 const WRITE_32: [i64; 13] = [4, 146, 181, 187, 239, 313, 334, 340, 362, 377, 379, 391, 393];
-/// Calls that only x86-64 has, and the rename calls of its 32-bit processes.
+/// The numbers of `rename`, `renameat` and `renameat2` for 32-bit processes.
+const RENAME_32: [i64; 5] = [38, 302, 329, 353, 382];
+/// Calls that only x86-64 has.
 #[cfg(target_arch = "x86_64")]
-const RENAME: [i64; 4] = [libc::SYS_rename, 38, 302, 353];
+const RENAME: [i64; 1] = [libc::SYS_rename];
 #[cfg(target_arch = "x86_64")]
 const STAT: [i64; 2] = [libc::SYS_stat, libc::SYS_lstat];
 #[cfg(not(target_arch = "x86_64"))]
@@ -89,7 +91,10 @@ impl Place {
         let numbers: Vec<u64> = words.filter_map(|w| u64::from_str_radix(w.trim_start_matches("0x"), 16).ok()).collect();
         match first.parse::<i64>() {
             Ok(_) if numbers.len() > 2 && numbers.iter().all(|n| *n == 0) => Place::Kernel,
-            Ok(call) if call >= 0 && numbers.len() > 2 => Place::Call(call & !X32, numbers[1]),
+            Ok(call) if call >= 0 && numbers.len() > 2 => {
+                let is_low = numbers[numbers.len() - 2..].iter().all(|address| *address <= u32::MAX.into());
+                Place::Call { number: call & !X32, second_argument: numbers[1], is_low }
+            }
             _ => Place::Nowhere,
         }
     }
@@ -110,46 +115,47 @@ impl Place {
         Some(Place::Running)
     }
 
+    /// Whether this is one of these calls. `narrow` has their numbers in 32-bit processes.
+    fn is_in(self, native: &[i64], narrow: &[i64]) -> bool {
+        matches!(self, Place::Call { number, is_low, .. } if native.contains(&number) || is_low && narrow.contains(&number))
+    }
+
     /// Whether this call waits for a lock of an open file.
     fn locks_open_file(self) -> bool {
-        let Place::Call(call, command) = self else { return false };
-        (call == libc::SYS_fcntl || FCNTL_32.contains(&call)) && command as i32 == libc::F_OFD_SETLKW
+        self.is_in(&[libc::SYS_fcntl], &FCNTL_32)
+            && matches!(self, Place::Call { second_argument, .. } if second_argument as i32 == libc::F_OFD_SETLKW)
     }
 
     /// Whether this call changes a file's owner.
     fn chowns(self) -> bool {
-        matches!(self, Place::Call(call, _) if [libc::SYS_fchown, libc::SYS_fchownat].contains(&call) || OLD_CHOWN.contains(&call))
+        self.is_in(&[libc::SYS_fchown, libc::SYS_fchownat], &[]) || self.is_in(&OLD_CHOWN, &[])
     }
 
     /// Whether this call writes and waits for the result.
     fn writes(self) -> bool {
-        let Place::Call(call, _) = self else { return false };
         let calls = [libc::SYS_write, libc::SYS_pwrite64, libc::SYS_writev, libc::SYS_pwritev, libc::SYS_pwritev2];
         let copies = [libc::SYS_sendfile, libc::SYS_splice, libc::SYS_copy_file_range];
-        calls.contains(&call) || copies.contains(&call) || WRITE_32.contains(&call)
+        self.is_in(&calls, &WRITE_32) || self.is_in(&copies, &[])
     }
 
     /// Whether this call is a rename.
     fn renames(self) -> bool {
-        let Place::Call(call, _) = self else { return false };
-        [libc::SYS_renameat, libc::SYS_renameat2].contains(&call) || RENAME.contains(&call)
+        self.is_in(&[libc::SYS_renameat, libc::SYS_renameat2], &RENAME_32) || self.is_in(&RENAME, &[])
     }
 
     /// Whether this call returns attributes to the program.
     fn stats(self) -> bool {
-        let Place::Call(call, _) = self else { return false };
-        [libc::SYS_fstat, libc::SYS_newfstatat, libc::SYS_statx].contains(&call) || STAT.contains(&call)
+        self.is_in(&[libc::SYS_fstat, libc::SYS_newfstatat, libc::SYS_statx], &[]) || self.is_in(&STAT, &[])
     }
 
     /// Whether this call flushes one file system and reports errors. (`sync` flushes all of them, and returns no error.)
     fn syncs_one(self) -> bool {
-        matches!(self, Place::Call(call, _) if call == libc::SYS_syncfs || SYNCFS_32.contains(&call))
+        self.is_in(&[libc::SYS_syncfs], &SYNCFS_32)
     }
 
     /// Whether this call sets a file's size.
     fn sets_size(self) -> bool {
-        let Place::Call(call, _) = self else { return false };
-        [libc::SYS_truncate, libc::SYS_ftruncate].contains(&call) || TRUNCATE_32.contains(&call)
+        self.is_in(&[libc::SYS_truncate, libc::SYS_ftruncate], &TRUNCATE_32)
     }
 }
 
@@ -266,6 +272,13 @@ mod tests {
         assert!(is_last("inode_permission lookup_open.isra.0 path_openat"));
         assert!(!is_last("inode_permission link_path_walk.part.0 path_openat"));
         assert!(!is_last("inode_permission lookup_one ovl_do_remove vfs_unlink") && !is_last("vfs_unlink"));
+    }
+
+    /// On arm64, these are `io_getevents` and `semop`. A thread can wait there while its asynchronous write fails.
+    #[test]
+    fn narrow_numbers_need_a_narrow_process() {
+        let wide = |call| Place::parse(format!("{call} 0x4 0x1 0x1 0x0 0x0 0x0 0xffffd0a1c2e0 0x41a2c8"));
+        assert!(!wide(4).writes() && !wide(193).sets_size() && wide(libc::SYS_write).writes());
     }
 
     #[test]
