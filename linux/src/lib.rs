@@ -4,6 +4,7 @@
 
 pub mod bind_flags;
 pub mod mounts;
+pub mod names;
 pub mod procfs;
 pub mod socket;
 

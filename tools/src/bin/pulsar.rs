@@ -6,5 +6,9 @@
 static ALLOCATOR: tools::Allocator = tools::Allocator;
 
 fn main() -> std::process::ExitCode {
+    // `packaging/release` compiles only this crate with that feature, so no library could ask.
+    if cfg!(target_feature = "crt-static") {
+        linux::names::use_builtin_sources();
+    }
     tools::cli::main_by_name()
 }
