@@ -57,7 +57,7 @@ pub enum RaftWire {
     /// A `Request` that was forwarded once. It is not forwarded again.
     Forwarded(Request),
     /// The sender's knowledge of the configuration. Nodes send this while one of them has lost its Raft state. Programs before
-    /// version 0.3.0 drop this message and the next.
+    /// version 1.0 drop this message and the next.
     Report(Report),
     /// Asks for a `Report`.
     Inquiry,

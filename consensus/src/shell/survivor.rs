@@ -74,7 +74,7 @@ impl Survivor {
         self.state.identity.node
     }
 
-    /// Asks running nodes what they know of the configuration. Programs before version 0.3.0 do not answer.
+    /// Asks running nodes what they know of the configuration. Programs before version 1.0 do not answer.
     pub fn inquire<'a>(&'a self, listen: SocketAddr, nodes: &'a [NodeId]) -> BoxFuture<'a, std::io::Result<Reports>> {
         Box::pin(async move {
             // A higher incarnation would be that of the next daemon, and the others would see it end.

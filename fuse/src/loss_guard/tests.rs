@@ -326,7 +326,7 @@ async fn each_writer_gets_one_loss_report() {
     assert_eq!([one, two, later].map(sent), [false, true, true]);
 }
 
-/// These are the words that version 0.3.0 writes.
+/// These are the words that version 1.0 writes.
 #[tokio::test]
 async fn an_older_mount_state_keeps_its_losses() {
     let (mount_state, [blocked, author]) = (MountState::create().unwrap(), [(); 2].map(|()| Running::start()));

@@ -88,7 +88,7 @@ pub struct Facts {
     pub now_s: u64,
 }
 
-/// The program that a node runs. The fields are `None` if the node does not answer, or is older than version 0.3.0.
+/// The program that a node runs. The fields are `None` if the node does not answer, or is older than version 1.0.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Build {
     /// The version of Pulsar.

@@ -58,7 +58,7 @@ fn state_lost(LostState { lost, obstacle, newest }: &LostState) -> Problem {
         Obstacle::Silent(nodes) => (
             format!("{cause}, and there is no answer from {}", list(nodes)),
             format!(
-                "start pulsard 0.3.0 or later on {}, and check the network; only if that is impossible and no majority runs elsewhere: {recover}",
+                "start pulsard 1.0.0-rc.1 or later on {}, and check the network; only if that is impossible and no majority runs elsewhere: {recover}",
                 list(nodes)
             ),
         ),

@@ -1,4 +1,4 @@
-//! The files of an installation. `pulsar install`, `pulsar uninstall` and the Debian package all use this one list.
+//! The files of an installation. `pulsar install`, `pulsar uninstall` and the packages all use this one list.
 
 use crate::cli::{help, other_programs};
 use clap::Command;

@@ -59,7 +59,7 @@ impl InstallArgs {
 }
 
 pub(super) fn run(args: &InstallArgs) -> Outcome<u8> {
-    args.check("apt install ./pulsarfs_VERSION.deb")?;
+    args.check("apt install ./FILE.deb, or dnf install ./FILE.rpm")?;
     updatedb::set(&args.root, true, args.dry_run);
     if args.only_updatedb {
         return Ok(0);
@@ -99,7 +99,7 @@ pub(super) fn run(args: &InstallArgs) -> Outcome<u8> {
 }
 
 pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
-    args.check("apt remove pulsarfs")?;
+    args.check("apt remove pulsarfs, or dnf remove pulsarfs")?;
     let files = files::all(args.package).into_iter().map(|(path, contents)| (args.root.join(path), contents));
     let paths = files.filter(|(path, contents)| !contents.is_taken(path)).map(|(path, _)| path);
     // The program goes last, so that the user can repeat a command that failed.
