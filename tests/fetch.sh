@@ -1,5 +1,5 @@
 #!/bin/bash
-# Gets what only some tests need into a directory of its own: `fetch.sh criu|redis-tests|kv-clients|engines|old-kernel DIR`. It
+# Gets what only some tests need into a directory of its own: `fetch.sh criu|redis-tests|kv-clients|engines|old-kernel|arm64 DIR`. It
 # installs nothing, and uses the mirrors that this machine has.
 #
 #   criu         DIR/bin/criu, with its libraries. The versions before 4.2.1 fail on recent kernels, so it comes from a newer suite
@@ -7,12 +7,14 @@
 #   kv-clients   DIR/kv-clients, the libraries of docs/compatibility.md, from PyPI and npm
 #   engines      DIR/engines/bin, with containerd, Docker and BusyBox from Debian, and Kubernetes from conda-forge. It needs micromamba
 #   old-kernel   DIR/old-kernel.deb, Linux 6.1 of Debian 12
+#   arm64        DIR/arm64, with BusyBox, SQLite and a kernel for that processor. Its pages have 16 KiB, as on a Raspberry Pi 5
 set -euo pipefail
-[ $# = 2 ] || { echo "usage: $0 criu|redis-tests|kv-clients|engines|old-kernel DIR" >&2; exit 2; }
+[ $# = 2 ] || { echo "usage: $0 criu|redis-tests|kv-clients|engines|old-kernel|arm64 DIR" >&2; exit 2; }
 mkdir -p "$2"
 # A result appears by a rename, so an interruption leaves no half of it.
 dir=$(realpath "$2")
 work=$(mktemp -d "$dir/fetch.XXXX")
+architecture=$(dpkg --print-architecture)
 trap 'rm -rf "$work"' EXIT
 # shellcheck disable=SC2016
 mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sort -u | head -n 1)
@@ -23,7 +25,8 @@ from() {
     touch "$work/status"
     echo "$1 [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $2 main" >"$work/sources.list"
     printf '%s;\n' "Dir::Etc::sourcelist \"$work/sources.list\"" 'Dir::Etc::sourceparts "-"' "Dir::State \"$work\"" \
-        "Dir::State::status \"$work/status\"" "Dir::Cache \"$work\"" 'Acquire::Languages "none"' 'APT::Sandbox::User "root"' >"$work/apt.conf"
+        "Dir::State::status \"$work/status\"" "Dir::Cache \"$work\"" 'Acquire::Languages "none"' 'APT::Sandbox::User "root"' \
+        "APT::Architecture \"$architecture\"" '#clear APT::Architectures' "APT::Architectures { \"$architecture\"; }" >"$work/apt.conf"
     (cd "$work" && apt-get -qq -c apt.conf update && apt-get -qq -y -c apt.conf --download-only "${@:3}") >/dev/null
 }
 
@@ -60,5 +63,14 @@ case $1 in
     old-kernel)
         from deb bookworm install --no-install-recommends linux-image-amd64
         mv "$work"/archives/linux-image-6.1.*.deb "$dir/old-kernel.deb" ;;
+    arm64)
+        architecture=arm64
+        from deb trixie install --no-install-recommends busybox-static sqlite3
+        mkdir -p "$work/arm64/root"
+        for package in "$work"/archives/*.deb; do dpkg-deb -x "$package" "$work/arm64/root"; done
+        rm -r "$work/arm64/root/usr/share"
+        from deb trixie download "$(apt-cache -c "$work/apt.conf" depends linux-image-arm64-16k | sed -n 's/^ *Depends: //p')"
+        mv "$work"/linux-image-*.deb "$work/arm64/kernel.deb"
+        mv -T "$work/arm64" "$dir/arm64" ;;
     *) echo "$0: $1 is unknown" >&2; exit 2 ;;
 esac

@@ -8,12 +8,12 @@ mount -t sysfs none /sys
 mount -t tmpfs -o size=2G none /var/tmp
 for module in /modules/*.ko; do insmod "$module"; done
 ifconfig lo 127.0.0.1 up
-echo "Linux $(uname -r)"
+echo "Linux $(uname -rm)"
 
 dir=/var/tmp/cluster
 export N1=$dir/n1 N2=$dir/n2 N3=$dir/n3
 check() {
-    pulsar dev up --dir $dir --disk-size 256M >/tmp/up 2>&1 || { cat /tmp/up; return 1; }
+    pulsar dev up --dir $dir --disk-size 256M --timings "${TIMINGS:-normal}" >/tmp/up 2>&1 || { cat /tmp/up; return 1; }
     pulsar --config $dir/state/n1/pulsar.toml status
     echo hello >$dir/n1/file
     [ "$(cat $dir/n2/file)" = hello ] || return 1

@@ -10,6 +10,8 @@
 #   MATRIX     its options; by default `--rounds 2`. An empty value leaves the matrix out
 #   LIMIT      the seconds that the machine may run; by default 1800
 #   NO_KVM     any value makes qemu emulate the processor, which is slow
+#   ARM64      the directory from `tests/fetch.sh arm64`. The machine then has that processor, and needs qemu-system-arm. PULSAR
+#              and each PROGRAM must be static
 #
 # Needs qemu-system-x86, busybox-static, sqlite3 and xz-utils.
 set -euo pipefail
@@ -41,9 +43,18 @@ enlist() {
     echo "/programs/${1##*/} $2" >>"$root/commands"
 }
 
-carry busybox /bin/busybox
+if [ -n "${ARM64:-}" ]; then
+    cp -a "$ARM64/root/usr" "$root"
+    ln -s usr/lib "$root/lib"
+    ln -s ../usr/bin/{busybox,sqlite3} "$root/bin"
+    machine=(qemu-system-aarch64 -machine virt -cpu cortex-a76) console='ttyAMA0 TIMINGS=patient'
+else
+    carry busybox /bin/busybox
+    carry sqlite3 /bin/sqlite3
+    machine=(qemu-system-x86_64) console=ttyS0
+    if [ -w /dev/kvm ] && [ -z "${NO_KVM:-}" ]; then machine+=(-enable-kvm -cpu host); fi
+fi
 carry "$pulsar" /bin/pulsar
-carry sqlite3 /bin/sqlite3
 touch "$root/commands"
 if [ -n "$matrix" ]; then enlist "${COHERENCE:-$(dirname "$pulsar")/coherence}" "\$N1 \$N2 \$N3 $matrix"; fi
 for command in "$@"; do
@@ -56,9 +67,7 @@ find "$work/package" \( -name 'fuse.ko*' -o -name 'loop.ko*' \) -exec cp {} "$ro
 find "$root/modules" -name '*.xz' -exec unxz {} +
 cp "$(dirname "$0")/init.sh" "$root/init"
 (cd "$root" && find . | busybox cpio -o -H newc 2>/dev/null) >"$work/initramfs"
-fast=()
-if [ -w /dev/kvm ] && [ -z "${NO_KVM:-}" ]; then fast=(-enable-kvm -cpu host); fi
-timeout "${LIMIT:-1800}" qemu-system-x86_64 "${fast[@]}" -smp 2 -m 3G -nographic -no-reboot -nic none \
-    -kernel "$work"/package/boot/vmlinuz-* -initrd "$work/initramfs" -append 'console=ttyS0 loglevel=4 panic=-1' </dev/null |
+timeout "${LIMIT:-1800}" "${machine[@]}" -smp 2 -m 3G -nographic -no-reboot -nic none \
+    -kernel "$work"/package/boot/vmlinuz-* -initrd "$work/initramfs" -append "console=$console loglevel=4 panic=-1" </dev/null |
     tee "$work/output"
 grep -q '^all is well' "$work/output"

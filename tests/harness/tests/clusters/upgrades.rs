@@ -1,10 +1,11 @@
 //! Clusters that run an earlier release and this one together.
 
 use crate::common::*;
-use crate::packages::{built, install_package};
+use crate::packages::{built, on_machines, source};
 use harness::cluster::{RealCluster, sh};
 use tempfile::TempDir;
 
+const FIRST: &str = "f4a07dfc13ccf6462cac48e5f00b1b3eb6854d3e";
 const VERSION_0_1: &str = "03c99a0aa330d55d6d9697f8bae0876fdf88233c";
 const VERSION_0_2: &str = "0b7413b37f1bcb85f2173c956f9fbd32b6a2eff3";
 /// The last release that shows each source as `pulsar:NAME[/root]`.
@@ -160,9 +161,30 @@ fn nodes_upgrade_one_by_one() {
     }
 }
 
+/// Upgrades three booted machines from the Debian package of a release.
+fn upgrade_the_package_of(commit: &str) {
+    let Some(_) = release(commit) else { return };
+    let dir = tempfile::tempdir_in(harness::cluster::base()).expect("a directory");
+    let (build, program) = (source("packaging/debian/build"), harness::cluster::pulsar());
+    let package = sh(dir.path(), &format!("DPKG_DEB_COMPRESSOR_TYPE=none '{}' '{}' .", build.display(), program.display()));
+    on_machines("long_packages.sh", &[package.trim().into(), built("tests/previous.sh", &[commit, "deb"])]);
+}
+
+#[test]
+#[ignore = "long: builds an old release"]
+fn the_manual_upgrades_the_first_release() {
+    let Some(previous) = release(FIRST) else { return };
+    on_machines("long_packages.sh", &[harness::cluster::pulsar(), previous.into()]);
+}
+
+#[test]
+#[ignore = "long: builds an old release"]
+fn the_manual_upgrades_the_first_package() {
+    upgrade_the_package_of(VERSION_0_2);
+}
+
 #[test]
 #[ignore = "long: builds an old release"]
 fn the_manual_upgrades_the_last_package() {
-    let Some(_) = release(WITH_PREFIX) else { return };
-    install_package("debian", Some(built("tests/previous.sh", &[WITH_PREFIX, "deb"])));
+    upgrade_the_package_of(WITH_PREFIX);
 }
