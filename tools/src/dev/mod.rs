@@ -12,9 +12,11 @@ mod setup;
 
 pub use args::DevArgs;
 
+use crate::cli::Cli;
 use crate::daemons;
 use crate::show::status::render;
 use args::DevVerb;
+use clap::CommandFactory;
 use daemon::control::Request;
 use daemon::control::client::{Client, QUICK};
 use daemon::mounts::table;
@@ -90,11 +92,10 @@ pub fn run(args: &DevArgs) -> Outcome<u8> {
     Ok(0)
 }
 
-/// Takes `--dir` out of the command of `dev on`, so that it may come last as with the other verbs. Only `ha` and `troupe` have their
-/// own `--dir`, so there it must name a local cluster.
+/// Takes `--dir` out of the command of `dev on`, so that it may come last as with the other verbs. If the command or a program in it
+/// can have its own `--dir`, that must name a local cluster.
 fn without_dir(command: &[OsString]) -> (Option<PathBuf>, Vec<&OsString>) {
-    let is_ours =
-        |path: &PathBuf| command.first().is_none_or(|verb| verb != "ha" && verb != "troupe") || path.join(RECORD).exists();
+    let is_ours = |path: &PathBuf| path.join(RECORD).exists() || !takes_dir(command);
     let (mut dir, mut rest, mut words) = (None, Vec::new(), command.iter());
     while let Some(word) = words.next() {
         let joined = word.to_str().and_then(|word| word.strip_prefix("--dir=")).map(PathBuf::from);
@@ -106,6 +107,12 @@ fn without_dir(command: &[OsString]) -> (Option<PathBuf>, Vec<&OsString>) {
         }
     }
     (dir, rest)
+}
+
+fn takes_dir(command: &[OsString]) -> bool {
+    let all = Cli::command();
+    let verb = command.iter().fold(&all, |verb, word| verb.find_subcommand(word).unwrap_or(verb));
+    verb.get_arguments().any(|argument| argument.get_long() == Some("dir")) || command.iter().any(|word| word == "--")
 }
 
 /// Whether the current directory has a local cluster under the default name.
@@ -369,6 +376,15 @@ mod tests {
         Dev::down(dir.path(), false).unwrap();
         assert!(dir.path().join("precious").exists());
         assert!(Dev::open(dir.path()).is_err_and(|e| e.message.contains("dev up")));
+    }
+
+    #[test]
+    fn commands_keep_their_own_dir() {
+        let taken = |line: &str| without_dir(&line.split(' ').map(OsString::from).collect::<Vec<_>>()).0;
+        for line in ["replicate add dev /copy", "snapshot diff dev a", "send dev@a", "ha add web", "troupe restart sum -- sum"] {
+            assert_eq!(taken(&format!("{line} --dir /absent")), None, "{line}");
+        }
+        assert_eq!(taken("snapshot list --dir /absent"), Some("/absent".into()));
     }
 
     #[test]
