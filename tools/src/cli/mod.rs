@@ -468,8 +468,12 @@ pub fn main_by_name() -> ExitCode {
     match name {
         "pulsard" => run(pulsard, args, EXIT_USAGE, |Linked { place, args }| daemon(&place, &args)),
         "mkfs.pulsarfs" => run(mkfs, args, EXIT_USAGE, |Linked { place, args }| mkfs::run(&place, &args)),
-        mount::FUSE_NAME if mount::is_remount(&args) => mount::remount_without_helper(args.get(1..).unwrap_or_default()),
-        "mount.pulsarfs" | mount::FUSE_NAME => run(mount, args, EXIT_USAGE, |Linked { place, args }| mount::run(&place, &args)),
+        _ if mount::KERNEL_NAMES.contains(&name) && mount::is_remount(&args) => {
+            run(mount, args, EXIT_USAGE, |Linked { place, args }| mount::remount_unlisted(&place, &args))
+        }
+        _ if name == "mount.pulsarfs" || mount::KERNEL_NAMES.contains(&name) => {
+            run(mount, args, EXIT_USAGE, |Linked { place, args }| mount::run(&place, &args))
+        }
         "fsck.pulsarfs" => run(fsck, args, exit::USAGE, |Linked { place, args }| fsck::run(&place, &args)),
         _ if umount::NAMES.contains(&name) => umount::run(args.get(1..).unwrap_or_default()),
         _ => run(help::command(), args, EXIT_USAGE, pulsar),

@@ -17,7 +17,7 @@ use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::Command;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -58,18 +58,24 @@ const STARTED: Duration = Duration::from_secs(300);
 /// How often to ask such a daemon.
 const POLL: Duration = Duration::from_millis(250);
 
-/// mount(8) looks for this helper if fstab lacks a mount of the type `fuse.pulsarfs`. It would else run that of the package `fuse`.
-pub(super) const FUSE_NAME: &str = "mount.fuse.pulsarfs";
+/// mount(8) looks for these helpers if fstab lacks the mount. It derives their names from the types that the kernel lists.
+pub(super) const KERNEL_NAMES: [&str; 2] = ["mount.fuseblk.pulsarfs", "mount.fuse.pulsarfs"];
 
 pub(super) fn is_remount(args: &[OsString]) -> bool {
     args.windows(2)
         .any(|pair| pair[0] == "-o" && fuse::split_options(&pair[1].to_string_lossy()).any(|option| option == "remount"))
 }
 
-/// Lets mount(8) call the kernel itself, as it does for the type `fuseblk.pulsarfs`.
-pub(super) fn remount_without_helper(args: &[OsString]) -> ExitCode {
-    eprintln!("{FUSE_NAME}: cannot run /bin/mount: {}", Command::new("/bin/mount").arg("-i").args(args).exec());
-    ExitCode::from(EXIT_MOUNT)
+/// Remounts what fstab lacks. The options come from the kernel's table, so most of them are none of `mount.pulsarfs`.
+pub(super) fn remount_unlisted(place: &Place, args: &MountArgs) -> Outcome<u8> {
+    let options = args.options.iter().flat_map(|list| fuse::split_options(list));
+    let options = Vec::from_iter(options.filter(|option| volumes::is_bind_option(option)).map(String::from));
+    if !args.fake && args.namespace.is_none() && remount_directory(place, &args.dir, options).map_err(|e| e.code(EXIT_MOUNT))? {
+        return Ok(0);
+    }
+    // With `-i`, mount(8) calls the kernel itself.
+    let error = Command::new("/bin/mount").arg("-i").args(std::env::args_os().skip(1)).exec();
+    Err(Failure::new(format!("cannot run /bin/mount: {error}")).code(EXIT_MOUNT))
 }
 
 /// `pulsar mount`. No line of fstab names its mounts, so they always get the prefix.
@@ -199,6 +205,12 @@ fn mount_directory(place: &Place, args: &MountArgs, options: &MountOptions) -> O
         bail!("{handle} is already mounted on {}", dir.display());
     }
     Ok(())
+}
+
+/// Remounts a mount of `FS:/PATH`, or returns false. A remount of its file system would change all other directories too.
+fn remount_directory(place: &Place, dir: &Path, options: Vec<String>) -> Outcome<bool> {
+    let (Ok(volumes), Ok(dir)) = (volume::open(place), mount_point(dir)) else { return Ok(false) };
+    volumes.remount_directory(&dir, options).map_err(volume::failure)
 }
 
 fn mount_point(dir: &Path) -> Outcome<PathBuf> {
@@ -354,9 +366,8 @@ impl Attempt {
 /// Changes the options of a mount. Making a mount read-only must work even without the daemon, because a machine does that when
 /// it shuts down.
 fn remount(place: &Place, dir: &Path, options: &MountOptions, namespace: Option<&Path>) -> Outcome<()> {
-    // A remount of its file system would change all other directories too.
-    if let (None, Ok(volumes), Ok(dir), Ok(options)) = (namespace, volume::open(place), mount_point(dir), bind_options(options))
-        && volumes.remount_directory(&dir, options).map_err(volume::failure)?
+    if let (None, Ok(options)) = (namespace, bind_options(options))
+        && remount_directory(place, dir, options)?
     {
         return Ok(());
     }

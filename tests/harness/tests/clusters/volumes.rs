@@ -162,3 +162,25 @@ fn the_status_finds_copied_volumes() {
     });
     cluster.wait_status(1, "the status has the volume", SOON, |status| status["volumes"] == json!([db]));
 }
+
+/// Without a line in fstab, mount(8) would remount the whole file system, and so all volumes of the node.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_remount_changes_only_its_directory() {
+    let cluster = RealCluster::up(&Options { nodes: 1, copies: 1, ..Options::default() });
+    pulsar(&cluster, 1, &words("volume create db --exclusive"));
+    let script = format!(
+        r#"export PULSAR_CONFIG=$PWD/state/n1/pulsar.toml
+        program='{}'
+        mkdir app db root n1/app; "$program" install --root root >&2
+        mount -n --bind root/usr/sbin /sbin; mount -n -t tmpfs none /run
+        "$program" mount dev:/app app; "$program" mount pulsar.volumes:/volumes/db/data db -o ro; trap 'umount -i app db' EXIT
+        mount -o remount,ro app; touch n1/other
+        mount -o remount,rw db 2>&1 | grep -o 'exclusive volume'
+        for dir in app db; do findmnt -no VFS-OPTIONS --mountpoint "$PWD/$dir" | cut -d, -f1; done
+        mount -o remount,ro n1; findmnt -no FS-OPTIONS --mountpoint "$PWD/n1" | cut -d, -f1; mount -o remount,rw n1"#,
+        cluster.program().display()
+    );
+    std::fs::write(cluster.dir().join("script"), script).expect("a script");
+    assert_eq!(sh(cluster.dir(), "unshare --mount --propagation slave sh -eux script"), "exclusive volume\nro\nro\nro\n");
+}

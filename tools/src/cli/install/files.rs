@@ -49,7 +49,7 @@ pub(super) fn all(packaged: bool) -> Vec<(String, Contents)> {
         ("usr/share/zsh/vendor-completions/_pulsar".into(), Contents::Completions(Shell::Zsh)),
         ("usr/share/fish/vendor_completions.d/pulsar.fish".into(), Contents::Completions(Shell::Fish)),
     ]);
-    let helpers = crate::cli::umount::NAMES.into_iter().chain([crate::cli::mount::FUSE_NAME]);
+    let helpers = crate::cli::umount::NAMES.into_iter().chain(crate::cli::mount::KERNEL_NAMES);
     files.extend(helpers.map(|name| (format!("usr/sbin/{name}"), Contents::Link)));
     let mut commands = Vec::from(others);
     commands.push(help::command());
