@@ -3,7 +3,7 @@
 use crate::common::{SOON, pulsar, refused, soon};
 use harness::cluster::{Options, RealCluster, sh};
 use serde_json::{Value, json};
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -183,4 +183,21 @@ fn a_remount_changes_only_its_directory() {
     );
     std::fs::write(cluster.dir().join("script"), script).expect("a script");
     assert_eq!(sh(cluster.dir(), "unshare --mount --propagation slave sh -eux script"), "exclusive volume\nro\nro\nro\n");
+}
+
+#[test]
+#[ignore = "long: waits for a silent node"]
+fn a_clone_says_why_it_waits() {
+    let cluster = RealCluster::up(&Options { timings: "quick", ..Options::default() });
+    pulsar(&cluster, 1, &words("volume create db"));
+    cluster.verb("pause", &[3]);
+    cluster.wait_status(1, "n3 is down", SOON, |status| status["problems"].to_string().contains("node_down"));
+    let mut command = Command::new(cluster.program());
+    command.arg("--config").arg(cluster.config(1)).args(words("volume clone db copy")).stderr(Stdio::piped());
+    let mut clone = command.spawn().expect("a clone");
+    let mut lines = BufReader::new(clone.stderr.take().expect("a pipe")).lines();
+    let has_told = lines.any(|line| line.is_ok_and(|line| line.contains("for node n3")));
+    cluster.verb("resume", &[3]);
+    assert!(clone.wait().expect("its end").success());
+    assert!(has_told, "the clone has waited without a word");
 }

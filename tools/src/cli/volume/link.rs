@@ -54,9 +54,18 @@ fn tenancy(TenancyStatus { dir, node, is_here, is_up, user, access, standing }: 
 impl Link {
     /// Sends a request. A restart of the daemon only delays it.
     fn ask(&self, request: &Request) -> Result<Answer> {
-        let mut patience = PATIENCE.0;
+        let (mut patience, mut has_told) = (PATIENCE.0, false);
+        // The snapshot of a clone waits up to a minute for an absent node.
+        let mut tell = |answer: Answer| {
+            if let Answer::Progress { text, total: 0, .. } = answer
+                && !text.is_empty()
+                && !std::mem::replace(&mut has_told, true)
+            {
+                eprintln!("{text}");
+            }
+        };
         loop {
-            let failure = match self.client.call(request.clone(), CHANGE) {
+            let failure = match self.client.call_with(request.clone(), None, CHANGE, &mut tell) {
                 Err(failure) => failure,
                 Ok(answer) => return Ok(answer),
             };
