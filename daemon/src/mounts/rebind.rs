@@ -142,11 +142,15 @@ impl Order {
         let inside = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV;
         let (source, new) = open(mount, &Path::new(".").join(&bind.source), inside).context(gone)?;
         let flags = Flags::among(&bind.flags);
+        // The kernel changes a mount only for a caller in its namespace.
+        let its_namespace = PathBuf::from(format!("/proc/self/fd/{}", namespace.as_raw_fd()));
         if device(&old) == self.live {
             // The kernel has passed a new mount on to this namespace, but with the flags of the original.
-            if new.stx_ino == old.stx_ino {
-                let _ =
-                    flags.apply(&target, 0).inspect_err(|e| eprintln!("{NAME}: {} has other flags now: {e}", bind.describe()));
+            let restore = || flags.apply(&target, 0).context(|| "the kernel refuses the old ones".into());
+            if new.stx_ino == old.stx_ino
+                && let Err(e) = in_namespace(Some(&its_namespace), restore)
+            {
+                eprintln!("{NAME}: {} has other flags now: {e}", bind.describe());
             }
             return Ok(());
         }
@@ -164,8 +168,7 @@ impl Order {
             mount = lock_flags(&mount, FileType::from_raw_mode(new.stx_mode.into()).is_dir())?;
         }
         let descriptors = File::open("/proc/self/fd").context(what)?;
-        let namespace = PathBuf::from(format!("/proc/self/fd/{}", namespace.as_raw_fd()));
-        in_namespace(Some(&namespace), || replace(&target, &mount, flags, &descriptors).context(what))
+        in_namespace(Some(&its_namespace), || replace(&target, &mount, flags, &descriptors).context(what))
     }
 }
 
