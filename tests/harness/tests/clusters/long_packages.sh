@@ -100,6 +100,14 @@ upgrade() {
     done
 }
 
+# The first release cannot talk to any later one.
+upgrade_together() {
+    for node in 1 2 3; do install_file $node "$pulsar"; on $node pulsar stop; done >/dev/null
+    for node in 1 2 3; do on $node pulsar start; runs_installed $node; done >/dev/null
+    for node in 1 2 3; do soon on $node test -d /mnt/kept; soon is_well $node; done
+    on 1 pulsar fs set data limit=none >/dev/null
+}
+
 look_names_up() {
     on 1 pulsar quota set data --user nobody --size 1G >/dev/null
     on 1 pulsar quota set data --group 61234 --size 1G >/dev/null
@@ -138,7 +146,11 @@ uninstall() {
 all() {
     fill
     compare
-    for node in 1 2 3; do soon is_well $node; upgrade $node; done
+    if on 1 pulsar recover --help >/dev/null 2>&1; then
+        for node in 1 2 3; do soon is_well $node; upgrade $node; done
+    else
+        upgrade_together
+    fi
     compare
     grep -q pulsarfs root1/etc/updatedb.conf
     [ "$(on 2 pulsar status | grep -cF "version $(on 2 pulsar --version | cut -d' ' -f2-)")" = 3 ]
