@@ -157,7 +157,7 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
     world.until("all copies are in sync", World::in_sync).await
 }
 
-/// Of a tenancy and a change of the quotas in its volume, at most one may succeed. Otherwise files would pass the fence.
+/// A tenancy and a change of the quotas in its volume must not both succeed. Otherwise files would pass the fence.
 async fn race_quotas(world: &mut World) -> Result<(), String> {
     // The time that each kind of change has last taken.
     let mut spans = [Duration::ZERO; 2];

@@ -1,4 +1,4 @@
-//! What a node uses of its machine: memory, descriptors, threads and space. Reads that, and judges a series of such samples.
+//! Samples a node's memory, descriptors, threads and space, and judges a series of such samples.
 
 use super::trend::growth;
 use crate::cluster::{RealCluster, run};
@@ -71,7 +71,7 @@ fn space_mib(dir: &Path) -> (f64, f64) {
     fs::read_dir(dir).into_iter().flatten().flatten().map(of).fold((0.0, 0.0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
 }
 
-/// What a node uses at one moment.
+/// A node's use of its machine at one moment.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Sample {
     second: f64,
