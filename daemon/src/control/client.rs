@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
+const TOO_OLD: &str = "the running pulsard is too old for this command; 'pulsar restart' starts the installed version";
 /// How long a request that needs no work may take.
 pub const QUICK: Duration = Duration::from_secs(2);
 
@@ -103,7 +104,7 @@ impl Client {
         let cause = match message.split_once(": ") {
             Some((READER_GONE, _)) => Some(Cause::ReaderGone),
             Some((NOT_UNDERSTOOD | "the request was not understood", why)) if why.starts_with("unknown variant") => {
-                Some(Cause::UnknownRequest)
+                return Failure { cause: Some(Cause::UnknownRequest), ..Failure::new(TOO_OLD) };
             }
             _ => None,
         };
@@ -178,7 +179,8 @@ mod tests {
             ("pulsard did not understand the request: it is too long".into(), None),
         ];
         for (message, cause) in cases {
-            assert_eq!(Client::failure(message.clone()), Failure { message, code: 1, cause });
+            let said = if cause == Some(Cause::UnknownRequest) { TOO_OLD.into() } else { message.clone() };
+            assert_eq!(Client::failure(message), Failure { message: said, code: 1, cause });
         }
     }
 }

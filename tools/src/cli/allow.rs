@@ -2,7 +2,7 @@
 
 use super::Place;
 use super::cluster::{CHANGE, unexpected};
-use super::ha::{TOO_OLD, all_items, user};
+use super::ha::{all_items, user};
 use super::leave::confirm;
 use clap::Args;
 use daemon::control::Request;
@@ -70,8 +70,8 @@ pub(super) fn run(place: &Place, args: &AllowArgs) -> Outcome<u8> {
     let Settings { name, allow: before, .. } = Settings::load(&file)?;
     if let Some(list) = args.list(&before) {
         // An older daemon could not read its settings afterwards, and so could not restart.
-        if let Err(Failure { cause: Some(Cause::UnknownRequest), .. }) = client.call(Request::RenewConsent, CHANGE) {
-            return Err(Failure::new(TOO_OLD));
+        if let Err(failure @ Failure { cause: Some(Cause::UnknownRequest), .. }) = client.call(Request::RenewConsent, CHANGE) {
+            return Err(failure);
         }
         let (leaving, has_root) =
             (Vec::from_iter(before.iter().filter(|user| !list.contains(user))), list.iter().any(|user| user == ROOT));

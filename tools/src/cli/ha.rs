@@ -8,7 +8,7 @@ use crate::show::{json, table};
 use clap::{Args, Subcommand};
 use cluster::shell::clock::unix_seconds;
 use daemon::control::Request;
-use node::failure::{Cause, Context, Failure, Outcome};
+use node::failure::{Context, Failure, Outcome};
 use node::report::answer::Answer;
 use node::report::status::{Level, SCHEMA_VERSION, ServiceState, ServiceStatus};
 use services::admin::Order;
@@ -20,7 +20,6 @@ use std::time::Duration;
 
 /// The daemon reports its progress each second, but first waits for the cluster and for other commands.
 const SILENCE_MAX: Duration = Duration::from_secs(3 * CHANGE.as_secs());
-pub(super) const TOO_OLD: &str = "the running pulsard is too old for this command; 'pulsar restart' starts the installed version";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum HaCommand {
@@ -309,12 +308,11 @@ pub(super) fn run(place: &Place, command: HaCommand) -> Outcome<u8> {
 
 /// Shows notes and progress, and passes the other interim answers on.
 pub(super) fn ask_with(place: &Place, order: Order, mut other: impl FnMut(Answer)) -> Outcome<Answer> {
-    let answer = place.call_with_bar(Request::Services(order.for_any_daemon()), SILENCE_MAX, |bar, answer| match answer {
+    place.call_with_bar(Request::Services(order.for_any_daemon()), SILENCE_MAX, |bar, answer| match answer {
         Answer::Note { text } => say!("{text}"),
         Answer::Progress { text, done, total } if total > 0 => bar.show(&text, done, total),
         answer => other(answer),
-    });
-    answer.map_err(|failure| if failure.cause == Some(Cause::UnknownRequest) { Failure::new(TOO_OLD) } else { failure })
+    })
 }
 
 pub(super) fn carry_out(place: &Place, order: Order) -> Outcome<u8> {

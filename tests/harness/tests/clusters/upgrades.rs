@@ -98,6 +98,7 @@ fn an_upgrade_keeps_a_mounts_source() {
         shown(2)
     };
     assert_eq!(mount(&new), "dev[/root]\n");
+    refused(&cluster, 1, &["replicate", "demote", "dev"], "too old for this command");
     sh(installed.path(), &format!("rm pulsar; cp '{new}' pulsar"));
     for node in [1, 2] {
         pulsar(&cluster, node, &["restart"]);

@@ -5,7 +5,6 @@ use daemon::control::Request;
 use daemon::control::client::{Client, NoAnswer, QUICK};
 use linux::Device;
 use linux::mounts::{self, Mounted};
-use node::failure::Cause;
 use node::report::answer::Answer;
 use node::report::losses::BlockReason;
 use node::report::quotas::{NewLimit, QuotaOrder, Subject};
@@ -70,9 +69,6 @@ impl Link {
                 Ok(answer) => return Ok(answer),
             };
             match self.client.try_call(Request::Ping, QUICK) {
-                Ok(_) if failure.cause == Some(Cause::UnknownRequest) => {
-                    return Err(Error::new(Kind::Failed, "pulsard is too old for volumes; run 'pulsar restart'"));
-                }
                 Ok(_) => return Err(Error::new(Kind::Failed, failure.message)),
                 Err(NoAnswer::Starting | NoAnswer::Broken(_)) if patience > 0 => patience -= 1,
                 Err(_) => return Err(Error::new(Kind::Unavailable, failure.message)),
