@@ -182,8 +182,9 @@ impl Node {
         let usage = fs.disk().usage().await.context(|| "the free space is unknown".into())?;
         let (snapshots, lack) = (config.snapshots_of(id), SpaceUse::of(usage).lack());
         if lack == 0 {
-            if is_due {
-                self.take_snapshot(name, schedule::name_at(now), Origin::Schedule, None, None).await?;
+            if is_due && let Err(why) = self.take_snapshot(name, schedule::name_at(now), Origin::Schedule, None, None).await {
+                // The command that sets a schedule follows it too, and may have come first.
+                return if periods.is_due(&schedule::taken(self.config().snapshots_of(id)), now) { Err(why) } else { Ok(()) };
             }
             return Ok(());
         }
