@@ -235,9 +235,7 @@ impl Dev {
             return Ok(());
         }
         std::fs::create_dir_all(&dir).context(|| format!("cannot create {}", dir.display()))?;
-        self.command(node, &["mount", FS_NAME, &dir.display().to_string()])?;
-        say!("n{node} mounted at {}", dir.display());
-        Ok(())
+        self.command(node, &["mount", FS_NAME, &dir.display().to_string()]).map(drop)
     }
 
     /// The status report of a node, if it answers.

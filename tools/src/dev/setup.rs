@@ -108,6 +108,7 @@ impl Dev {
         say!("created file system '{FS_NAME}', {copies} copies of every block");
         for node in self.all() {
             self.mount(node)?;
+            say!("n{node} mounted at {}", self.mount_dir(node).display());
         }
         if let Some(user) = sudo_id("SUDO_UID") {
             let dir = self.mount_dir(1);
