@@ -11,15 +11,11 @@ use cluster::config::{Level, Role, RoleChanges, SiteCommand, Snapshots};
 use node::Node;
 use node::failure::{Context, Failure, Outcome, bail};
 use node::report::answer::Answer;
-use node::report::replicas::{RoleStatus, SiteReport};
+use node::report::replicas::{PROMOTED, RoleStatus, SiteReport};
 use node::report::transfer::TransferReport;
 use serde::{Deserialize, Serialize};
 use std::os::fd::OwnedFd;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
-/// The answer of a promoted file system to its old source.
-pub(super) const PROMOTED: &str =
-    "it was promoted, so it refuses its old source; 'pulsar replicate reverse' there turns the direction";
 
 /// A request about the role of a file system.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

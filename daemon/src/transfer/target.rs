@@ -120,7 +120,7 @@ impl Opened {
         if taken.has_arrived_whole() && self.snapshots().sites.role == Some(Role::Promoted) {
             let all = self.snapshots();
             self.delete(all.in_this_role().filter(|own| own.number == taken.number)).await?;
-            bail!("{}", super::role::PROMOTED);
+            bail!("{}", node::report::replicas::PROMOTED);
         }
         let mut replicas = own();
         replicas.retain(|own| matches!(own.title.origin, Origin::Received { is_replica: true, .. }));

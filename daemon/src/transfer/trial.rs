@@ -2,10 +2,9 @@
 //!
 //! Excludes: asking the target (`link`), and the orders (`orders`).
 
-use super::role::PROMOTED;
 use cluster::config::{Role, Snapshots};
 use cluster::ids::hex;
-use node::report::replicas::SiteReport;
+use node::report::replicas::{PROMOTED, SiteReport};
 use node::report::transfer::TargetReport;
 
 /// A source with its identity, and the report of its target.

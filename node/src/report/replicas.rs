@@ -7,6 +7,8 @@ use cluster::config::{Lacks, Replica, Role, Snapshot, Snapshots};
 use cluster::ids::hex;
 use serde::{Deserialize, Serialize};
 
+/// The answer of a promoted file system to its old source.
+pub const PROMOTED: &str = "it was promoted, so it refuses its old source; 'pulsar replicate reverse' there turns the direction";
 /// A copy is late if it has missed this many runs.
 const INTERVALS_MAX: u64 = 3;
 

@@ -1,7 +1,7 @@
 //! Finds the schedules and the copies at other sites that have fallen behind.
 
 use super::{Facts, Level, Problem};
-use crate::report::replicas::{Health, ReplicaState, lag};
+use crate::report::replicas::{Health, PROMOTED, ReplicaState, lag};
 use crate::report::size::duration;
 use crate::snapshots::schedule;
 use cluster::FsId;
@@ -96,10 +96,15 @@ pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem
                 ReplicaState::Late => {
                     (format!("is late, and {age} {lag}"), "check the way to the other site, or choose a longer interval".into())
                 }
-                ReplicaState::Failing => (
-                    format!("{FAILING} {age} {lag}: {}", replica.failure.stopped_by.as_deref().unwrap_or_default()),
-                    format!("check the other site, and the way to it; 'pulsar replicate run {name}' tries again"),
-                ),
+                ReplicaState::Failing => {
+                    let why = replica.failure.stopped_by.as_deref().unwrap_or_default();
+                    let action = if why.contains(PROMOTED) {
+                        format!("the other site has taken over; stop the programs here, and run 'pulsar replicate demote {name}'")
+                    } else {
+                        format!("check the other site, and the way to it; 'pulsar replicate run {name}' tries again")
+                    };
+                    (format!("{FAILING} {age} {lag}: {why}"), action)
+                }
             };
             add("replica_lags", format!("the copy of {name} at {target} {what}"), action);
         }

@@ -37,7 +37,7 @@ pulsar replicate add dev "$there" | grep 'every 60 min'
 pulsar replicate run dev; same n2 copy
 
 echo unsent >n2/unsent; pulsar replicate promote copy; echo new >copy/e/new
-refused 'promoted' pulsar replicate run dev
+refused 'promoted' pulsar replicate run dev; pulsar status | grep 'has taken over'
 pulsar replicate remove dev "$there"
 pulsar replicate add copy "$back" --every 1h --ssh "$PWD/ssh"
 pulsar replicate run copy "$back" --force; same n2 copy
