@@ -1,5 +1,6 @@
 //! `pulsar replicate`: keeps copies of file systems at other sites.
 
+use super::leave::confirm;
 use super::send::{ask, ask_text, inner_path};
 use super::{Format, Place, role};
 use crate::show::json;
@@ -13,6 +14,7 @@ use node::report::replicas::{ReplicaState, RoleStatus, describe_role};
 use node::report::size::{Size, duration, human};
 use node::report::status::SCHEMA_VERSION;
 use node::report::transfer::{ReplicaStatus, TransferReport};
+use std::io::IsTerminal;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// The last second that has a date with four digits.
@@ -67,7 +69,13 @@ pub(super) enum ReplicateCommand {
         fs: String,
     },
     /// Turn the direction round: make this file system the source, and its old source the replica
-    Reverse(Orders),
+    Reverse {
+        #[command(flatten)]
+        orders: Orders,
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
+    },
     /// End a replication. The target keeps its files
     #[command(aliases = ["rm", "destroy", "delete"])]
     Remove {
@@ -267,7 +275,13 @@ pub(super) fn run(place: &Place, command: ReplicateCommand) -> Outcome<u8> {
             return target.map_or_else(|| for_each(&client, Some(&fs), work), |target| work(fs.clone(), target.to_string()));
         }
         ReplicateCommand::Add { orders, adopt } => orders.order(if adopt { Start::Adopt } else { Start::Plain })?,
-        ReplicateCommand::Reverse(orders) => orders.order(Start::Reverse)?,
+        ReplicateCommand::Reverse { orders, yes } => {
+            if !yes && std::io::stdin().is_terminal() {
+                let Orders { fs, target, .. } = &orders;
+                confirm(&format!("This makes {target} a read-only replica of {fs}, so the programs there can no longer write."))?;
+            }
+            orders.order(Start::Reverse)?
+        }
         ReplicateCommand::Promote { fs } => {
             say!("{}", role::promote(place, &fs)?);
             return Ok(0);

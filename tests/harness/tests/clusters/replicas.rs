@@ -60,6 +60,7 @@ refused promoted pulsar replicate add dev "$there" --ssh "$PWD/ssh"
 pulsar replicate run copy; pulsar replicate remove copy "$back"; pulsar replicate add dev "$there" --ssh "$PWD/ssh"
 echo 3 >n1/file; pulsar replicate run dev; grep 3 copy/file; refused Read-only rm copy/file
 
+echo n | refused 'nothing was changed' script -qec "pulsar replicate reverse copy '$back' --ssh '$PWD/ssh'" /dev/null
 echo 4 >n1/file; pulsar replicate reverse copy "$back" --ssh "$PWD/ssh"
 grep 4 copy/file; refused Read-only rm n1/file; echo 5 >copy/file; pulsar replicate run; grep 5 n1/file
 
