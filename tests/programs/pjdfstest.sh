@@ -7,14 +7,16 @@
 # needs: pjdfstest mkfs.ext4
 set -euo pipefail
 dir=$1/pjdfstest-$$ work=$(mktemp -d)
+# A socket's path has at most 107 bytes, and TMPDIR may be long.
+short=$(mktemp -d /tmp/XXXX)
 ext4=$work/ext4 other=$work/other
 tidy() {
     if mountpoint -q "$ext4"; then umount "$ext4"; fi
-    rm -rf "$dir" "$work"
+    rm -rf "$dir" "$work" "$short"
 }
 trap tidy EXIT
 mkdir "$dir" "$ext4" "$other"
-chmod 755 "$dir" "$work" "$other"
+chmod 755 "$dir" "$work" "$short" "$other"
 # Skipped here only (docs/semantics.md says why).
 expected='all link::link_count_max skipped'
 settings() {
@@ -45,10 +47,9 @@ rest() {
 # Runs all tests in a directory, and writes RUN, TEST and RESULT of each to a file.
 results() {
     local run only path summary count
-    # Use a short path, because a socket's path has at most 107 bytes.
-    ln -sfn "$1" "$work/d"
+    ln -sfn "$1" "$short/d"
     for run in all remount; do
-        only=() path=$work/d
+        only=() path=$short/d
         # The tests find the file system to remount by its path.
         if [ $run = remount ]; then only=(erofs) path=$1 && rest "$1"; fi
         pjdfstest -c "$work/$run.toml" -p "$path" -s "$other" "${only[@]}" >"$work/log" 2>&1 || cat "$work/log"
