@@ -38,7 +38,7 @@ fn the_benchmark_measures_three_nodes() {
     let mounts = cluster.mounts();
     let plot = cluster.dir().join("plot.svg");
     let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
-    command.args(["--runs", "1", "--seconds", "0.05", "--mib", "8", "--plot"]).arg(&plot);
+    command.args(["--runs", "1", "--seconds", "0.05", "--mib", "8", "--pause", "1", "--plot"]).arg(&plot);
     command.args(["--coherent", "n1", "--meters"]).arg(format!("n1={}", cluster.dir().display()));
     let [one, two, three] = [0, 1, 2].map(|node| mounts[node].display());
     command.args([format!("n1={one},{two},{three}"), format!("n2={two}")]);
