@@ -15,6 +15,8 @@ use std::time::Duration;
 const PAGE: usize = 4096;
 /// The size of each write.
 const PIECE: usize = 1 << 20;
+/// The alignment of a buffer from the allocator.
+const ALIGNMENT: usize = 16;
 /// The pieces of one file in the pool.
 const FILE_PIECES: u64 = 16;
 /// How many pieces another node reads after each `fsync` of a large file.
@@ -33,11 +35,25 @@ fn piece(number: u32, place: u64) -> Vec<u8> {
     (0..PIECE).step_by(PAGE).map(|at| page(number, place * PIECE as u64 + at as u64)).collect::<Vec<_>>().concat()
 }
 
+/// Whether a page begins with the newest of these writes, and ends with older ones.
+///
+/// A piece's buffer touches 257 pages, so the kernel sends its last bytes in a second request. A fault can undo only that one.
+fn has_older_end(bytes: &[u8], offset: u64, numbers: RangeInclusive<u32>) -> bool {
+    let matched = numbers.rev().fold(0, |matched, number| {
+        let own = page(number, offset);
+        let pairs = bytes[matched..].chunks(ALIGNMENT).zip(own[matched..].chunks(ALIGNMENT));
+        matched + ALIGNMENT * pairs.take_while(|(found, own)| found == own).count()
+    });
+    matched == PAGE
+}
+
 /// The first page of a piece that comes from none of these writes, with the number that it shows.
 fn wrong_page(bytes: &[u8], place: u64, numbers: &RangeInclusive<u32>) -> Option<(u64, u32)> {
     (place * PIECE as u64..).step_by(PAGE).zip(bytes.chunks(PAGE)).find_map(|(offset, bytes)| {
         let number = bytes.first_chunk().map_or(0, |head| u32::from_le_bytes(*head));
-        (!numbers.contains(&number) || bytes != page(number, offset)).then_some((offset, number))
+        let is_last = (offset + PAGE as u64).is_multiple_of(PIECE as u64);
+        let is_intact = || bytes == page(number, offset) || is_last && has_older_end(bytes, offset, *numbers.start()..=number);
+        (!numbers.contains(&number) || !is_intact()).then_some((offset, number))
     })
 }
 
@@ -173,5 +189,16 @@ mod tests {
         assert_eq!(wrong_page(&bytes, 2, &(5..=5)), Some(((2 * PIECE + PAGE) as u64, 4)));
         assert_eq!(wrong_page(&bytes, 3, &(4..=5)), Some((3 * PIECE as u64, 5)));
         assert_eq!(wrong_page(&piece(0, 1), 1, &(1..=5)), Some((PIECE as u64, 0)));
+    }
+
+    #[test]
+    fn a_split_write_may_lose_its_end() {
+        let is_right = |first, at, rest, numbers| {
+            wrong_page(&[&piece(first, 2)[..at], &piece(rest, 2)[at..]].concat(), 2, &numbers).is_none()
+        };
+        assert!(is_right(6, PIECE - 16, 4, 4..=7));
+        assert!(!is_right(6, PIECE - 16, 4, 5..=7), "the end of an acknowledged write is lost");
+        assert!(!is_right(4, PIECE - 16, 6, 4..=7), "the second request has overtaken the first");
+        assert!(!is_right(6, PIECE - PAGE - 16, 4, 4..=7), "the kernel splits only the last page");
     }
 }
