@@ -115,7 +115,12 @@ fn lie(bug: Planted, view: &View) -> Arc<View> {
     let mut view = view.clone();
     match bug {
         Planted::HastyRecovery => view.recovered = Layer::Fs,
-        Planted::UnclearedAreas => Arc::make_mut(&mut view.config).disks.values_mut().for_each(|disk| disk.waste.clear()),
+        Planted::UnclearedAreas => {
+            let config = Arc::make_mut(&mut view.config);
+            config.disks.values_mut().for_each(|disk| disk.waste.clear());
+            // Each recovery would see that the label lacks these clearings, and order them again.
+            config.revisions.cleared = VecMap::new();
+        }
         Planted::MissingFences => {
             for own in Arc::make_mut(&mut view.config).snapshots.values_mut() {
                 if own.tenancies.all().any(|tenancy| (tenancy.node, tenancy.standing) == (view.me, Standing::Lost)) {
