@@ -84,6 +84,8 @@ fn a_cluster_runs_on_arm64() {
     let (guest, unpacked) = (source("target/tools/arm64"), tempfile::tempdir_in(base()).expect("a directory"));
     assert!(guest.exists(), "'tests/fetch.sh arm64 target/tools' gets the kernel");
     sh(unpacked.path(), &format!("tar -xzf '{}' --strip-components 1", released("aarch64", "aarch64.tar.gz").display()));
+    let needs = sh(unpacked.path(), &format!("dpkg-deb --field '{}' Depends", released("aarch64", "arm64.deb").display()));
+    assert!(needs.contains("libgcc-s1 (") && !needs.contains("arm64"), "{needs}");
     let mut machine = Command::new(source("tests/kernel/run.sh"));
     machine.arg(guest.join("kernel.deb")).arg(unpacked.path().join("pulsar"));
     machine.env("ARM64", guest).env("MATRIX", "").env("LIMIT", "1700");
