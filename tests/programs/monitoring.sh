@@ -65,15 +65,19 @@ on 1 disk add "$scratch/<img>/disk:100M" --sparse
 on 1 ha add job --on n1,n3 -- sleep infinity
 free_port=$(python3 -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])')
 on 1 kv add cache --listen "$free_port" --on n1,n3
+mkdir "$1/limited"
+on 1 quota set "$1/limited" --size 10M --files 100
+on 1 replicate add dev "$scratch/copy"
 dev kill 2
 soon finds 'ALERTS{alertname="PulsarNodeDown", node="n2"} and on () ALERTS{alertname="PulsarDaemonSilent"}'
 for metric in $(grep -oE 'pulsar_[a-z_]+' "$rules" | sort -u); do soon finds "$metric"; done
+on 1 replicate remove dev "$scratch/copy"
 flags=(--headless --disable-gpu --disable-quic --no-first-run --disable-background-networking --disable-component-update)
 flags+=(--disable-sync --no-proxy-server --host-resolver-rules='MAP * ~NOTFOUND, EXCLUDE 127.0.0.1' --user-data-dir=browser)
 ((EUID)) || flags+=(--no-sandbox)
 soon says 'Node n2 .* is down' chromium "${flags[@]}" --virtual-time-budget=1000 --dump-dom "$(page 1)"
 grep -qF '<code>pulsar node remove n2</code>' last
-for name in job cache; do grep -qE "<td>$name</td><td>[a-z]+</td><td><span class=.state ok.>running" last; done
+for name in job cache; do grep -qE ">$name</td><td[^>]*>[a-z]+</td><td[^>]*><span class=.state ok.>running" last; done
 grep -qF '/&lt;img&gt;/disk' last
 [ "$(on 1 events | grep -c 'on disk d2 .* out of date')" = 1 ]
 
