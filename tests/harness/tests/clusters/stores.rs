@@ -142,7 +142,7 @@ fn scripts_run_as_nobody_within_limits() {
 }
 
 #[test]
-#[ignore = "long: moves much data"]
+#[ignore = "long: moves much data; alone, because each unoptimised KEYS computes for a second"]
 fn slow_reads_and_large_replies_harm_nobody() {
     let cluster = with_network();
     on(&cluster, 1, "kv add s --listen 6379 --on n1");
