@@ -1,7 +1,7 @@
 //! `pulsar-holder`, the *descriptor keeper*: a small process for each mount, which keeps the kernel's connection open if the
 //! daemon crashes.
 //!
-//! The keeper gets the [`MountFds`] from the daemon: the descriptor of /dev/fuse, the mount state, and a label. It then sleeps
+//! The keeper gets the `MountFds` from the daemon: the descriptor of /dev/fuse, the mount state, and a label. It then sleeps
 //! until the daemon's end of their socket closes. The next daemon finds the keeper's socket in a directory, connects, and gets
 //! the same descriptors. It sends `TAKE` when it can serve the mount, and the keeper sleeps again.
 //!
