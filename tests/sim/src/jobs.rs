@@ -8,7 +8,7 @@ use super::driver::NodeDriver;
 use super::snapshots::within;
 use super::world::World;
 use cluster::testing::Rng;
-use cluster::{BLOCK_SIZE, BlockNo};
+use cluster::{BLOCK_SIZE, BlockNo, Layer, View};
 use fs::FileSystem;
 use mirror::{BlockWrite, Kind, REGION_BLOCKS, WriteGroup};
 use oracle::driver::Driver;
@@ -302,7 +302,12 @@ impl Holder {
     pub(super) async fn visit(&mut self, world: &mut World, other: usize) -> Result<(), String> {
         let kind = any_kind(&mut world.rng);
         if !self.lock(world, other, kind).await? {
-            return Err(format!("n{} is dead, but its lock is not free", self.node + 1));
+            // The locks of a dead node last until the recovery reaches their layer.
+            let is_over = |view: Arc<View>| view.recovered == Layer::Fs && !view.config.up().contains(&world.id(self.node));
+            world.until("the others have recovered", |w| w.view(other).is_some_and(is_over)).await?;
+            if !self.lock(world, other, kind).await? {
+                return Err(format!("n{} is dead, but its lock is not free", self.node + 1));
+            }
         }
         self.is_broken |= kind == LockKind::Write || self.kind == LockKind::Write;
         self.unlock(world, other).await
