@@ -260,6 +260,22 @@ fn one_survivor_of_three_continues() {
     cluster.fsck(2);
 }
 
+/// With two copies, the survivor lacks a part that only the other lost node could give it.
+#[test]
+#[ignore = "needs root and /dev/fuse"]
+fn a_removal_awaits_no_other_lost_node() {
+    let cluster = RealCluster::up(&Options::default());
+    for node in 1..=3 {
+        sh(&cluster.mount(node), &format!("dd if=/dev/zero of={node} bs=1M count=1 conv=fsync status=none"));
+    }
+    cluster.kill(&[1, 2, 3]);
+    let told = pulsar(&cluster, 2, &["recover", "--accept-loss"]);
+    assert!(told.contains("has no copy on this node"), "{told}");
+    cluster.start(&[2]);
+    pulsar(&cluster, 2, &["node", "remove", "n1", "--accept-loss"]);
+    refused(&cluster, 2, &["node", "remove", "n3", "--accept-loss"], "pulsar fs delete dev");
+}
+
 /// Waits until a node votes again. Then checks that the cluster continues when another node dies.
 fn votes_again(cluster: &RealCluster, node: usize, files: u32) {
     cluster.start(&[node]);
