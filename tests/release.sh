@@ -18,14 +18,16 @@ flock 9
 unset $(env | grep -oE '^CARGO_(PKG|MANIFEST)_[A-Z_]+')
 
 if [ "$(cat commit 2>/dev/null)" != "$commit $profile" ]; then
-    rm -rf release-files built-* installed
+    rm -rf release-files built-* installed install-build
     git init --quiet source
     git -C source fetch --quiet "$tree" HEAD
     git -C source checkout --quiet --force -B main "$commit"
     echo "$commit $profile" >commit
 fi
 if [ "$1" = cargo ]; then
-    cargo install --quiet --locked --git "file://$PWD/source" --branch main --profile "$profile" --root installed pulsar-tools
+    # Cargo would take the build of an earlier commit for this one's, so each commit gets a new directory.
+    cargo install --quiet --locked --git "file://$PWD/source" --branch main --profile "$profile" --root installed \
+        --target-dir install-build pulsar-tools
     echo "$PWD/installed/bin/pulsar"
 else
     # ./ci gets this toolchain if rustup cannot add the processor.

@@ -69,7 +69,11 @@ fn the_static_program_serves_a_cluster() {
 #[test]
 #[ignore = "long: builds the program again"]
 fn cargo_installs_a_working_program() {
-    on_machines("long_packages.sh", &[built("tests/release.sh", &["cargo"])]);
+    let program = built("tests/release.sh", &["cargo"]);
+    let version = sh(Path::new("/"), &format!("'{}' --version", program.display()));
+    let commit = sh(&source(""), "git -c safe.directory='*' rev-parse HEAD");
+    assert!(version.contains(&commit[..7]), "{version} is not {commit}");
+    on_machines("long_packages.sh", &[program]);
 }
 
 #[test]
