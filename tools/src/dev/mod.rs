@@ -263,8 +263,16 @@ impl Dev {
         }
     }
 
-    /// Starts daemons, which restore their mounts. The cluster serves nothing without a majority, so this only waits if there
-    /// is one.
+    /// Whether most voters run. After `pulsar recover`, one node can be the only voter.
+    fn has_running_majority(&self) -> bool {
+        let Some(status) = self.all().filter_map(|n| self.status_of(n)).max_by_key(|status| status.epoch) else { return false };
+        let voters = Vec::from_iter(status.nodes.iter().filter(|node| node.voter).map(|node| &node.name));
+        let running = self.all().filter(|n| self.process(*n).is_some() && voters.contains(&&format!("n{n}")));
+        running.count() * 2 > voters.len()
+    }
+
+    /// Starts daemons, which restore their mounts. This only waits for the mounts if most nodes run, because fewer may lack
+    /// votes or copies.
     fn start(&self, nodes: &[usize]) -> Outcome<()> {
         for node in nodes {
             if daemons::runs(&self.settings(*node)?)? {
@@ -276,7 +284,12 @@ impl Dev {
         }
         let (running, all) = (self.all().filter(|n| self.process(*n).is_some()).count(), self.record.nodes);
         if running * 2 <= all {
-            say!("only {running} of {all} nodes are running; the cluster serves nothing until a majority of them is");
+            let result = if self.has_running_majority() {
+                "they hold a majority of the votes, but may lack copies"
+            } else {
+                "the cluster serves nothing until a majority of them is"
+            };
+            say!("only {running} of {all} nodes are running; {result}");
             return Ok(());
         }
         self.wait_for("the cluster to serve its file system again", Duration::from_secs(60), |s| {

@@ -269,9 +269,13 @@ fn a_removal_awaits_no_other_lost_node() {
         sh(&cluster.mount(node), &format!("dd if=/dev/zero of={node} bs=1M count=1 conv=fsync status=none"));
     }
     cluster.kill(&[1, 2, 3]);
+    let told = cluster.dev(&["start", "2"]);
+    assert!(told.contains("serves nothing until a majority"), "{told}");
+    cluster.kill(&[2]);
     let told = pulsar(&cluster, 2, &["recover", "--accept-loss"]);
     assert!(told.contains("has no copy on this node"), "{told}");
-    cluster.start(&[2]);
+    let told = cluster.dev(&["start", "2"]);
+    assert!(told.contains("hold a majority of the votes"), "{told}");
     pulsar(&cluster, 2, &["node", "remove", "n1", "--accept-loss"]);
     refused(&cluster, 2, &["node", "remove", "n3", "--accept-loss"], "pulsar fs delete dev");
 }
