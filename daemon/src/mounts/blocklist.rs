@@ -62,6 +62,12 @@ impl MountBlocklist {
         self.has_lost.notify_one();
     }
 
+    /// These units have got errors while a mount had no daemon, each at its time.
+    pub(super) fn add_refused(&self, units: BTreeMap<String, Duration>) {
+        let blocked_units = &mut self.found.lock().blocked_units;
+        units.into_iter().for_each(|(unit, at)| blocked_units.add_at(&unit, at));
+    }
+
     /// The units that had blocked processes since the last call.
     pub(crate) fn take_blocked_units(&self) -> BlockedUnits {
         let blocked_units = &mut self.found.lock().blocked_units;

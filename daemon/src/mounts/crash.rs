@@ -96,6 +96,7 @@ impl Mounts {
         self.server(mounted.source().fs).await?;
         let (_, fs) = self.node.filesystem(mounted.source().fs).await?;
         block_in_place(|| fd_keeper.take()).context(what)?;
+        let refused = self.fd_keepers.take_refused_units(fd_keeper.process());
         let mount_state = Arc::new(MountState::open(mount_fds.mount_state.as_fd()).context(what)?);
         let inherited = InheritedMount::read(&mount_state).context(what)?;
         let claims = inherited.claims(&fs, &mount_state).await;
@@ -109,6 +110,8 @@ impl Mounts {
             fd_keeper: Some(fd_keeper),
             hidden_root: None,
         };
-        self.serve(&mounted.fs, &mounted.dir, mounted.options, session).await.map(|()| lost.len())
+        let served = self.serve(&mounted.fs, &mounted.dir, mounted.options, session).await;
+        self.blocklist.add_refused(refused);
+        served.map(|()| lost.len())
     }
 }

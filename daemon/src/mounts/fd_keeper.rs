@@ -16,6 +16,7 @@
 //! - Either the keeper or a daemon reads the mount's requests, never both.
 //! - Without a daemon, programs wait for a limited time. The keeper then exits, and their calls return `ENOTCONN`.
 //! - A keeper that ends without a daemon leaves a note of the changes that the crash has lost.
+//! - A keeper leaves a list of the units that have got `EIO` from it. They may have failed before the next daemon could see them.
 //! - A keeper may be older than the daemon, so the messages between it and the next daemon never change.
 //!
 //! Excludes: the mount state, and which requests wait (`fuse`).
@@ -23,11 +24,12 @@
 use super::loss_notes::Note;
 use crate::process::Process;
 use crate::settings::Settings;
+use crate::units::{self, BlockedUnits};
 use cluster::shell::clock::{BootClock, Clock};
 use fuse::HeldRequests;
 use linux::socket::{self, short_path};
 use nix::sys::signal::Signal;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt;
@@ -93,6 +95,11 @@ pub(crate) struct FdKeeper {
 /// The name of a descriptor keeper's socket.
 fn name_of(Process { pid, started }: Process) -> String {
     format!("{pid}-{started}")
+}
+
+/// The file beside a descriptor keeper's socket that lists the units which have got `EIO`.
+fn list_of(socket: &Path) -> PathBuf {
+    socket.with_extension("units")
 }
 
 fn named(name: &str) -> Option<Process> {
@@ -162,6 +169,14 @@ impl FdKeepers {
         fd_keeper.process.alive() && self.directory.join(name_of(fd_keeper.process)).exists()
     }
 
+    /// The units that have got `EIO` from a descriptor keeper, each with the time. Call this after [`FdKeeper::take`].
+    pub(crate) fn take_refused_units(&self, fd_keeper: Process) -> BTreeMap<String, Duration> {
+        let list = list_of(&self.directory.join(name_of(fd_keeper)));
+        let units = std::fs::read(&list).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let _ = std::fs::remove_file(list);
+        units.unwrap_or_default()
+    }
+
     /// Ends one descriptor keeper. Call this before its socket closes, or it would begin to read the mount's requests.
     pub(crate) fn retire(&self, fd_keeper: Process) {
         end(&self.directory.join(name_of(fd_keeper)), fd_keeper);
@@ -190,6 +205,7 @@ impl FdKeepers {
 
 fn end(socket: &Path, process: Process) {
     let _ = process.signal(Signal::SIGKILL);
+    let _ = std::fs::remove_file(list_of(socket));
     let _ = std::fs::remove_file(socket);
 }
 
@@ -290,13 +306,23 @@ impl Holding<'_> {
                 return Ok(());
             }
             let mut held_requests = HeldRequests::open(&self.mount_fds.fuse, &self.mount_fds.mount_state, &suspects)?;
-            daemon = self.wait(&mut held_requests, process)?;
+            let mut refused = BlockedUnits::default();
+            daemon = self.wait(&mut held_requests, process, &mut refused)?;
+            if !refused.units.is_empty() {
+                // The mount matters more than the restarts of units.
+                let _ = std::fs::write(list_of(self.path), serde_json::to_vec(&refused.units)?);
+            }
             suspects = held_requests.close()?;
         }
     }
 
     /// Tends the requests until a daemon takes the mount. Time does not count while a daemon is connected.
-    fn wait(&self, held_requests: &mut HeldRequests, mut crashed: Option<Process>) -> io::Result<UnixStream> {
+    fn wait(
+        &self,
+        held_requests: &mut HeldRequests,
+        mut crashed: Option<Process>,
+        refused: &mut BlockedUnits,
+    ) -> io::Result<UnixStream> {
         let clock = BootClock::default();
         let (mut next, mut waited) = (None::<UnixStream>, Duration::ZERO);
         // Without its socket, no daemon could find this descriptor keeper.
@@ -305,6 +331,8 @@ impl Holding<'_> {
             let began = clock.now();
             while clock.now().since(began) < TICK {
                 held_requests.listen(TICK)?;
+                let groups = held_requests.take_refused_groups();
+                groups.iter().filter_map(|group| units::unit_of(group)).for_each(|unit| refused.add_at(unit, units::now()));
             }
             match next.take().or_else(|| self.greet()) {
                 Some(mut daemon) => match daemon.read(&mut [0]) {

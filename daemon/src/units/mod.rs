@@ -34,8 +34,14 @@ pub(crate) struct BlockedUnits {
 
 impl BlockedUnits {
     pub(crate) fn add(&mut self, unit: &str) {
+        self.add_at(unit, self.lost_at);
+    }
+
+    /// Adds a unit whose run at this time has got an error.
+    pub(crate) fn add_at(&mut self, unit: &str, at: Duration) {
         if self.units.len() < UNITS_MAX {
-            self.units.insert(unit.to_owned(), self.lost_at);
+            let newest = self.units.entry(unit.to_owned()).or_default();
+            *newest = at.max(*newest);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Keeps the requests of a mount waiting while it has no daemon.
 //!
-//! The space answers only the requests that must not wait:
+//! The descriptor keeper answers only the requests that must not wait:
 //!
 //! | request | reason |
 //! |---|---|
@@ -10,7 +10,7 @@
 //! | FLUSH | Each `exec` and `exit` closes descriptors, also in the shell that starts the next daemon. |
 //! | a request of `umount` | Users must be able to remove the mount. |
 //!
-//! All others return to the kernel's queue for the next daemon. The space drops FORGET, which costs that daemon one idle record.
+//! All others return to the kernel's queue for the next daemon. The keeper drops FORGET, which costs that daemon one idle record.
 
 use super::mount_state::{Fact, MountState};
 use crate::caller::{Fate, Thread};
@@ -32,7 +32,7 @@ const RESENT: u64 = 1 << 63;
 /// The kernel refuses a buffer that has no space for the largest WRITE with its headers.
 const BUFFER_BYTES: usize = TRANSFER_MAX as usize + 8192;
 
-/// The kinds of requests that the space tells apart.
+/// The kinds of requests that the descriptor keeper tells apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     /// A second execution has the effect of one.
@@ -102,10 +102,12 @@ pub struct HeldRequests {
     /// The processes that have mapped each file.
     mappers: HashMap<u64, Vec<Thread>>,
     buffer: Vec<u8>,
-    /// The requests that the space may have to refuse.
+    /// The requests that the descriptor keeper may have to refuse.
     waiting: Vec<Request>,
     /// The requests that were in flight in the crash.
     suspects: BTreeSet<u64>,
+    /// The control groups whose threads have got `EIO`.
+    refused_groups: BTreeSet<String>,
 }
 
 impl HeldRequests {
@@ -125,8 +127,16 @@ impl HeldRequests {
             }
         }
         let buffer = vec![0; BUFFER_BYTES];
-        let mut held_requests =
-            HeldRequests { device, mount_state, locks, mappers, buffer, waiting: Vec::new(), suspects: BTreeSet::new() };
+        let mut held_requests = HeldRequests {
+            device,
+            mount_state,
+            locks,
+            mappers,
+            buffer,
+            waiting: Vec::new(),
+            suspects: BTreeSet::new(),
+            refused_groups: BTreeSet::new(),
+        };
         // The daemon never saw the requests in the kernel's queue. It had received all others that the kernel sends again.
         let unseen: BTreeSet<u64> = held_requests.receive()?.iter().map(Request::identity).collect();
         held_requests.device.resend()?;
@@ -174,12 +184,16 @@ impl HeldRequests {
         }
     }
 
-    fn answer(&self, request: Request, error: Option<Errno>) {
+    fn answer(&mut self, request: Request, error: Option<Errno>) {
+        if error == Some(Errno::EIO) {
+            // The thread may exit as soon as it has the answer.
+            self.refused_groups.extend(Thread(request.thread).control_group());
+        }
         // This fails only if the mount is gone, which the next `receive` reports.
         let _ = self.device.answer(request.number, error);
     }
 
-    fn refuse(&self, request: Request, error: Errno) {
+    fn refuse(&mut self, request: Request, error: Errno) {
         match request.kind {
             Kind::Write { handle } => self.mount_state.note(Fact::Failed { handle }),
             // The next daemon spoils the file's handles, because other programs may share the page.
@@ -213,6 +227,11 @@ impl HeldRequests {
     /// Fails all waiting requests. A thread of the crashed daemon may wait for a page that one of them has locked.
     pub fn clear(&mut self) {
         std::mem::take(&mut self.waiting).into_iter().for_each(|request| self.refuse(request, Errno::EIO));
+    }
+
+    /// The control groups whose threads have got `EIO` since the last call.
+    pub fn take_refused_groups(&mut self) -> BTreeSet<String> {
+        std::mem::take(&mut self.refused_groups)
     }
 
     /// Returns the requests to the kernel's queue, for the next daemon. The result is for the next [`HeldRequests::open`].

@@ -70,6 +70,12 @@ write() {
     idle "$1" append
 }
 
+# The crash almost always meets one of its writes, and it then fails before the next daemon starts.
+overwrite() {
+    while dd if=/dev/zero of="/data/$1.log" bs=64K count=200 oflag=sync conv=notrunc status=none; do :; done
+    exit 1
+}
+
 has_notes() { [ "$(xargs < "/run/$1.notes")" = "$2" ]; }
 has_event() { pulsar events | grep -F "$1"; }
 
@@ -79,6 +85,7 @@ restart_barred_units() {
     program db write
     program db-exits write
     program db-always write Restart=always
+    program db-syncs overwrite
     program db-guests write KillMode=process
     program companion idle '' BindsTo=db.service
     program ssh write
@@ -88,6 +95,7 @@ restart_barred_units() {
     for unit in db db-exits db-always; do eventually has_notes $unit 'start start'; done
     eventually has_notes companion 'start stop start'
     eventually has_event 'pulsard has restarted db.service'
+    eventually systemctl is-active db-syncs
     for unit in ssh db-guests; do has_event "barred $unit.service, but pulsard does not restart it"; done
     sleep 2
     for unit in db db-exits db-always; do systemctl is-active $unit; has_notes $unit 'start start'; done
@@ -163,6 +171,6 @@ inside() {
 }
 
 case $1 in
-    boot | inside | idle | write) "$@" ;;
+    boot | inside | idle | write | overwrite) "$@" ;;
     *) outside "$(realpath "$1")" ;;
 esac
