@@ -63,6 +63,8 @@ pub(crate) struct Losses {
     pub(crate) groups: RefusedGroups,
     /// The services whose witnesses of a file have all ended, while the file's report is due.
     afresh: BTreeSet<(Ino, Program)>,
+    /// The services whose synchronous write has failed in a crash, until the file's report is due. They are no witnesses.
+    interrupted: BTreeSet<(Ino, Program)>,
     /// The inodes whose loss no `fsync` has reported.
     pub(crate) reports: Mirrored<Ino, Report>,
     /// The handles whose `fsync` must report a loss.
@@ -90,6 +92,7 @@ impl Losses {
             refused: BTreeSet::new(),
             groups: RefusedGroups::default(),
             afresh: BTreeSet::new(),
+            interrupted: BTreeSet::new(),
             reports: Mirrored::new(mount_state, |ino, report| Fact::Unreported { ino: ino.0, report }),
             owed: Mirrored::new(mount_state, |handle, ()| Fact::Owes { handle }),
             are_acknowledged: false,
@@ -175,6 +178,16 @@ impl Losses {
                 _ => {}
             }
         }
+        for &fact in facts {
+            if let Fact::Failed { handle } = fact
+                && let Some(&(ino, program)) = self.open.get(&handle)
+                && handles::is_synchronous(FileHandle(handle))
+                && program.is_group()
+                && unsaved.contains(&ino)
+            {
+                self.interrupted.insert((ino, program));
+            }
+        }
         // A database depends on the name of its file as well. And an older daemon has not noted which files have new contents.
         for (ino, ..) in self.handles(|ino, handle| handles::reads_and_writes(handle) && unsaved.contains(&ino)) {
             files.entry(ino).or_default();
@@ -229,6 +242,9 @@ impl Losses {
     pub(crate) fn owe(&mut self, files: &BTreeSet<Ino>) {
         self.are_acknowledged = false;
         self.afresh.retain(|(ino, _)| !files.contains(ino));
+        // The write's own error has told these of the loss.
+        self.afresh.extend(self.interrupted.iter().filter(|(ino, _)| files.contains(ino)));
+        self.interrupted.retain(|(ino, _)| !files.contains(ino));
         for (_, handle, _) in self.handles(|ino, handle| handles::is_direct(handle) && files.contains(&ino)) {
             self.owed.insert(handle, ());
         }
@@ -293,7 +309,8 @@ impl Losses {
         !programs.is_empty()
     }
 
-    /// Whether an actor's service was a witness of a file, and no witness is left. The answer is `true` only once.
+    /// Whether an actor's service was a witness of a file or was `interrupted`, and no witness is left. The answer is `true`
+    /// only once.
     pub(crate) fn starts_afresh(&mut self, actor: &Actor, ino: Ino) -> bool {
         let has_witness = self.witnesses.range((ino, Program(0))..=(ino, Program(u64::MAX))).next().is_some();
         !has_witness && self.afresh.remove(&(ino, actor.program))

@@ -432,6 +432,21 @@ fn only_a_fresh_run_escapes_the_report() {
     assert!(!losses.starts_afresh(&stranger, FILE) && losses.starts_afresh(&db, FILE));
 }
 
+#[test]
+fn a_failed_synchronous_write_counts_as_report() {
+    let service = Actor { program: Program(u64::MAX), ..Actor::default() };
+    for (flags, is_spared) in [(O_WRONLY | nix::libc::O_SYNC, true), (O_WRONLY, false)] {
+        let mount = loss_guard();
+        let handle = mount.handles.open(FILE.0, true, flags);
+        mount.opened(FILE, handle, &service);
+        mount.undo(&[Fact::Failed { handle: handle.0 }, Fact::Unsaved { ino: FILE.0 }], Ticks(1));
+        mount.losses().owe(&[FILE].into());
+        assert_eq!(mount.losses().starts_afresh(&service, FILE), is_spared);
+        mount.losses().owe(&[FILE].into());
+        assert!(!mount.losses().starts_afresh(&service, FILE), "a later loss needs its own report");
+    }
+}
+
 #[tokio::test]
 async fn a_drivers_loss_alarms_nobody() {
     let (driver, other) = (Running::script(&format!("$0 = '{}'; ready", crate::DRIVER_NAME)), Running::start());
