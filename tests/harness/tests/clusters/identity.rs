@@ -120,9 +120,10 @@ fn stale_handles_never_open_reused_inodes() {
     let within = PathBuf::from(format!("/proc/self/fd/{}", held.as_raw_fd()));
     let ino = held.metadata().expect("the file exists").ino();
     fs::remove_dir(here.join("old")).expect("the removal succeeds");
-    let end = clock() + Duration::from_secs(60);
+    // The allocator first passes through its regions, which takes about 820 rounds.
+    let mut rounds = 0..2000;
     let new: PathBuf = 'again: loop {
-        assert!(clock() < end, "the inode number was not reused");
+        assert!(rounds.next().is_some(), "the inode number was not reused");
         File::open(&here).and_then(|dir| dir.sync_all()).expect("the sync succeeds");
         let dirs: Vec<PathBuf> = (0..40).map(|n| here.join(format!("new-{n}"))).collect();
         for dir in &dirs {
