@@ -6,6 +6,12 @@ as_root() {
 
 # need NAME[:PACKAGE]…: installs the Debian package of each program or file that is absent.
 need() {
+    # apt can remove one of them to install another, such as a qemu-utils from the backports.
+    install_absent "$@"
+    install_absent "$@"
+}
+
+install_absent() {
     local one packages=()
     for one; do
         PATH=$PATH:/usr/sbin:/sbin command -v "${one%:*}" >/dev/null || compgen -G "${one%:*}" | grep -q ^/ || packages+=("${one#*:}")
