@@ -10,7 +10,8 @@
 //! | FLUSH | Each `exec` and `exit` closes descriptors, also in the shell that starts the next daemon. |
 //! | a request of `umount` | Users must be able to remove the mount. |
 //!
-//! All others return to the kernel's queue for the next daemon. The keeper drops FORGET, which costs that daemon one idle record.
+//! All others return to the kernel's queue for the next daemon. The descriptor keeper drops FORGET, which costs that
+//! daemon one idle record.
 
 use super::mount_state::{Fact, MountState};
 use crate::caller::{Fate, Thread};
